@@ -78,8 +78,8 @@ fn main() {
 
 /// Builds ten identity policies and one bucket policy, with ten statements each. Only the last
 /// statement of the last identity policy allows a benchmarked request. That statement uses the JSON
-/// fields in `allowing_fields`. All others use `filler_fields`, with `N` replaced by the policy and
-/// statement numbers.
+/// fields in `allowing_fields`. All other statements use `filler_fields`, in which the placeholder
+/// `N` is replaced by the policy and statement numbers.
 fn build_policies(filler_fields: &str, allowing_fields: &str) -> Vec<Arc<NamedPolicy>> {
     let build_statement = |policy_number: usize, statement_number: usize| {
         let resource_fields = if (policy_number, statement_number) == (9, 9) {

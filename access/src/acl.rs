@@ -61,8 +61,8 @@ const GROUP_URIS: [(Group, &str); 3] = [
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grantee {
-    /// A user, identified by canonical id. That id is the user's first access key id, and is also
-    /// recorded as the owner of the user's buckets.
+    /// A user, identified by canonical id. A user's canonical id is the id of the user's first
+    /// access key. Buckets record their owner by the same id.
     User(String),
     Group(Group),
 }
@@ -167,8 +167,8 @@ impl Grantee {
         matches!(self, Self::Group(group) if group.is_public())
     }
 
-    /// Whether this grantee is the requester, or a group that contains the requester.
-    /// `canonical_id` is the requester's canonical id.
+    /// Whether this grantee is the requester, or a group that contains the requester. `principal`
+    /// and `canonical_id` both describe the requester.
     fn includes(&self, principal: &Principal, canonical_id: Option<&str>) -> bool {
         match self {
             Self::User(id) => canonical_id == Some(id),
@@ -209,8 +209,9 @@ impl Acl {
         self.grants.iter().any(|grant| grant.grantee.is_public())
     }
 
-    /// Returns the reason why the ACL allows the requester to perform `action`, or `None` if it
-    /// does not. A requester without a `canonical_id` can match only grants to groups.
+    /// If the ACL allows the requester to perform `action`, returns a sentence that says why.
+    /// Otherwise returns `None`. A requester without a `canonical_id` can match only grants to
+    /// groups.
     pub fn allow_reason(
         &self,
         resource: AclResource,
@@ -252,7 +253,8 @@ impl Acl {
         (!is_default).then(|| serde_json::to_string(&self.grants).unwrap_or_default())
     }
 
-    /// Parses the output of `to_text`. An unparsable ACL grants nothing.
+    /// Parses the output of `to_text`. `None` gives the default ACL, and unparsable text gives an
+    /// ACL with no grants.
     pub fn from_text(owner: &str, text: Option<&str>) -> Self {
         let Some(text) = text else {
             return Self::private(owner);

@@ -27,7 +27,6 @@ pub fn is_acl_header(name: &str) -> bool {
 /// Why a requested ACL is rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum AclError {
-    /// ACLs are disabled for the bucket.
     #[error("The bucket does not allow ACLs")]
     NotSupported,
     /// The request would give a bucket both an ACL and the `BucketOwnerEnforced` setting, which
@@ -335,8 +334,9 @@ impl AclControls {
         )
     }
 
-    /// Returns the ACL of a new object, including its owner. `writer` is the writer's canonical id;
-    /// if it is `None`, as for an anonymous write, the object belongs to the bucket owner.
+    /// Validates the ACL requested for a new object, and returns it with the object's owner filled
+    /// in. `writer` is the writer's canonical id. If it is `None`, as for an anonymous write, the
+    /// object belongs to the bucket owner.
     pub fn new_object_acl(
         &self,
         requested_acl: &RequestedAcl,

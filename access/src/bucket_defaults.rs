@@ -3,7 +3,7 @@
 use crate::acl_request::Ownership;
 use serde::{Deserialize, Serialize};
 
-/// Key of the IAM document that stores the defaults.
+/// Name under which the defaults are stored, as a JSON document among the cluster's IAM documents.
 pub const DOCUMENT_NAME: &str = "defaults";
 
 /// Default settings of a new bucket. Settings in the CreateBucket request override them.
@@ -26,8 +26,8 @@ impl Default for BucketDefaults {
 }
 
 impl BucketDefaults {
-    /// Parses the stored document. Falls back to the restrictive S3 defaults if it is missing or
-    /// unparsable.
+    /// Parses the stored document. If it is missing or unparsable, returns S3's own defaults: ACLs
+    /// disabled and public access blocked.
     pub fn from_document(document: Option<&String>) -> Self {
         document
             .and_then(|text| serde_json::from_str(text).ok())

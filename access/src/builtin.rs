@@ -3,7 +3,6 @@
 /// An immutable managed policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BuiltinPolicy {
-    /// The ARN is `arn:aws:iam::aws:policy/NAME`.
     pub name: &'static str,
     pub description: &'static str,
     /// The JSON policy document.

@@ -92,8 +92,8 @@ const VERSION_ACTIONS: &[&str] = &[
 ];
 
 /// Keys that are present only in requests for the listed actions. Other operations ignore the
-/// corresponding header or parameter, so exposing the key there would let a client satisfy a
-/// condition with a header that has no effect.
+/// header or parameter behind such a key. If the key were set for them too, a client could satisfy
+/// a condition with a header that has no effect.
 const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:ExistingObjectTag/", EXISTING_OBJECT_ACTIONS),
     ("s3:ObjectCreationOperation", PUT_OBJECT_ACTIONS),
@@ -139,7 +139,8 @@ const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
 ];
 
 /// Maps a request's main action to the additional actions for which the request may need
-/// permission. The additional actions are authorized with the main action's condition keys.
+/// permission. For example, a PutObject with tags also needs `s3:PutObjectTagging`. The additional
+/// actions are authorized with the main action's condition keys.
 const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
     (
         "s3:PutObject",
@@ -239,8 +240,8 @@ const UNSUPPORTED_FEATURE_KEYS: &[&str] = &[
 /// tenfour does not support.
 const BUCKET_TAG_KEYS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
 
-/// The claims of a web identity token that the resulting session exposes as condition keys. Each
-/// key is named `ISSUER:CLAIM`.
+/// The claims of a web identity token that become condition keys in the session obtained with that
+/// token. Each key is named `ISSUER:CLAIM`.
 pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
 
 /// Condition key prefixes (the part before the colon) that belong to AWS services. A key with any
@@ -254,7 +255,7 @@ pub enum KeyAvailability {
     AnyAction,
     /// Only requests for these actions may supply the key.
     OnlyActions(&'static [&'static str]),
-    /// No request supplies the key, because it describes an unsupported feature.
+    /// No request supplies the key, because it belongs to an AWS feature that tenfour lacks.
     Absent,
     /// The key refers to a bucket tag. Bucket tags are not visible to policies.
     BucketTag,
@@ -307,8 +308,8 @@ pub fn availability(key: &str) -> Option<KeyAvailability> {
     }
 }
 
-/// Returns false if `key` is specific to actions other than `action`, the request's main action.
-/// Returns true for all other keys.
+/// Whether `key` may be set in a request whose main action is `action`. Only a key in
+/// `ACTION_SPECIFIC_KEYS` can give false.
 pub fn applies_to(key: &str, action: &str) -> bool {
     actions_for_key(key)
         .is_none_or(|actions| actions.iter().any(|name| name.eq_ignore_ascii_case(action)))

@@ -1,6 +1,7 @@
 //! The request context that policy conditions are evaluated against.
 
-/// Condition keys and their values. Names are compared without regard to case, as IAM does.
+/// A request's condition keys and their values. Keys are compared without regard to case, as IAM
+/// does.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Context(Vec<(String, Vec<String>)>);
 
@@ -19,7 +20,7 @@ impl Context {
         self.0.retain(|(name, _)| !name.eq_ignore_ascii_case(key));
     }
 
-    /// Keeps only the keys for which `predicate` returns true. The predicate receives names in
+    /// Keeps only the keys for which `predicate` returns true. The predicate receives the keys in
     /// lower case.
     pub fn retain(&mut self, predicate: impl Fn(&str) -> bool) {
         self.0.retain(|(key, _)| predicate(key));

@@ -16,9 +16,9 @@ const TRUST_ACTION_PREFIXES: [&str; 3] =
 pub struct ApplicablePolicies<'a> {
     /// The policies of the user and its groups, or of the role.
     pub identity: &'a [Arc<NamedPolicy>],
-    /// The permissions boundary, which limits what the identity policies can allow.
+    /// Limits what the identity policies can allow.
     pub boundary: Option<&'a NamedPolicy>,
-    /// Session policies. If there are any, at least one of them must allow the request.
+    /// If there are any session policies, at least one of them must allow the request.
     pub session: &'a [Arc<NamedPolicy>],
     /// The bucket policy, or the role's trust policy.
     pub resource: Option<&'a NamedPolicy>,
@@ -97,9 +97,9 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     let Some(issuer) = issuer.filter(|_| decision.is_allowed) else {
         return decision;
     };
-    // The issuer chooses the federated user's name, which determines `aws:username`, `aws:userid`
-    // and `aws:PrincipalArn`. The issuer must not gain access by picking a name that matches a
-    // policy, so also evaluate the request as if the issuer had sent it.
+    // The issuer chooses the federated user's name, and that name determines `aws:username`,
+    // `aws:userid` and `aws:PrincipalArn`. The issuer could thus gain access by picking a name that
+    // matches a policy. To prevent that, also evaluate the request as if the issuer had sent it.
     let resource_policy_names_federated_user = request.context.get(UNAUTHORIZED_NAME_KEY).is_none()
         && with_prepared_request(request, |prepared_request| {
             matches!(
@@ -136,7 +136,6 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
 /// A policy statement that matches a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MatchedStatement<'a> {
-    /// Name of the statement's policy.
     pub policy: &'a str,
     /// The statement's label: `statement "ReadOnly"` if it has that `Sid`, otherwise its position,
     /// as in `statement 2`.
@@ -280,8 +279,8 @@ impl ApplicablePolicies<'_> {
     /// Looks for a policy or grant that allows the request.
     ///
     /// `Ok` holds the reason for a provisional allow: the caller must still check the permissions
-    /// boundary and the session policies. `Err` holds a final decision, which may be an allow as
-    /// well as a denial.
+    /// boundary and the session policies. `Err` is not a failure. It holds a final decision, either
+    /// allow or deny, that needs no further checks.
     fn find_provisional_allow(
         &self,
         prepared_request: &PreparedRequest<'_>,
@@ -361,9 +360,10 @@ impl ApplicablePolicies<'_> {
         }
     }
 
-    /// Whether the permissions boundary and the session policies are skipped when the resource
-    /// policy allows the requester directly or allows `*`. They are skipped for role sessions,
-    /// federated users, and requesters without session policies.
+    /// Whether an allow in the resource policy skips the permissions boundary and the session
+    /// policies. The caller has checked that the statement names the requester directly, or names
+    /// `*`. Such an allow is final for role sessions, federated users, and requesters without
+    /// session policies.
     fn resource_allow_is_final(&self, prepared_request: &PreparedRequest<'_>) -> bool {
         let kind = prepared_request.request.principal.kind;
         self.session.is_empty()

@@ -6,10 +6,12 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Parses and evaluates `bytes` as a policy, and returns whether the policy is valid.
+/// Parses `bytes` as a policy and evaluates it. Returns whether the policy is valid.
 ///
-/// Checks that parsing and evaluation are deterministic and never panic, that an explicit deny
-/// wins, and that using a policy as its own permissions boundary does not change the decision.
+/// Checks these invariants:
+/// - Parsing and evaluation are deterministic and never panic.
+/// - An explicit deny wins.
+/// - Using a policy as its own permissions boundary does not change the decision.
 pub fn policy(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;

@@ -35,7 +35,8 @@ pub type PrincipalIds = BTreeMap<String, String>;
 /// A parsed policy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Policy {
-    /// Sorted so that the `Deny` statements come first; there are `deny_count` of them.
+    /// The first `deny_count` statements are the `Deny` statements, and the rest are the `Allow`
+    /// statements.
     statements: Box<[Statement]>,
     deny_count: usize,
     is_public: bool,
@@ -172,7 +173,7 @@ impl Policy {
         self
     }
 
-    /// Whether a `Deny` statement names `arn` without being bound to a unique id (see
+    /// Whether a `Deny` statement matches `arn` by name, rather than by unique id (see
     /// `with_principal_ids`). Such a statement would stop applying if the user were renamed.
     pub fn has_unbound_deny(&self, arn: &str) -> bool {
         let principal_elements = self.statements[..self.deny_count]
@@ -231,8 +232,8 @@ impl Policy {
         matching_statement.map(|statement| &*statement.label)
     }
 
-    /// Finds the applicable `Allow` statement with the strongest principal match. Returns the match
-    /// and the statement's label.
+    /// Among the `Allow` statements that match the request, finds the one that names the requester
+    /// most specifically. Returns how it names the requester, and its label.
     pub(crate) fn find_allow<'a>(
         &'a self,
         prepared_request: &PreparedRequest<'_>,

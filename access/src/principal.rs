@@ -31,20 +31,20 @@ pub enum PrincipalKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Principal {
     pub kind: PrincipalKind,
-    /// `arn:aws:iam::ACCOUNT:user/alice` or `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`, for
-    /// example. For a web identity, the identity provider's ARN. Empty for anonymous requesters and
-    /// services.
+    /// For example `arn:aws:iam::ACCOUNT:user/alice` or
+    /// `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`. For a web identity, this is the identity
+    /// provider's ARN. Empty for anonymous requesters and for services.
     pub arn: String,
     /// For a role session, the role's ARN: `arn:aws:iam::ACCOUNT:role/ROLE`.
     pub role: Option<String>,
-    /// For a federated user, the user who requested its token.
+    /// For a federated user, the user who created the session with `GetFederationToken`.
     pub issuer: Option<Arc<Principal>>,
     /// `aws:userid`: a user's unique id, or `ROLE-ID:SESSION` for a role session.
     pub id: String,
     /// `aws:username`; set for users only.
     pub name: Option<String>,
-    /// The canonical id, as used in ACLs and S3 responses. It is the access key id that is recorded
-    /// as the owner of the principal's buckets.
+    /// The id that identifies the principal in ACLs and S3 responses. Its value is an access key
+    /// id: the one that the principal's buckets record as their owner.
     pub canonical_id: Option<String>,
 }
 

@@ -11,7 +11,7 @@ pub struct Request<'a> {
     /// The resource's ARN, such as `arn:aws:s3:::bucket/key`; `*` if the action has no specific
     /// resource.
     pub resource: &'a str,
-    /// The request's condition keys.
+    /// The request's condition keys and their values.
     pub context: &'a Context,
 }
 
@@ -70,7 +70,7 @@ impl<'a> Request<'a> {
             "principalservicename" | "principalservicenameslist" => {
                 is_service.then_some(principal.id.as_str())
             }
-            // True for KMS actions, because on AWS, S3 calls KMS on the principal's behalf.
+            // True for KMS actions, to match AWS, where S3 calls KMS on the principal's behalf.
             "viaawsservice" => Some(if self.action.starts_with("kms:") {
                 "true"
             } else {

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A marker key in the [`Session::context`] of a federated user. It is present if the user who
-/// requested the token was not authorized to use the federated user name that it chose. The session
-/// then does not get the permissions that policies grant to that name.
+/// A flag in the [`Session::context`] of a federated user. The caller of `GetFederationToken`
+/// chooses the federated user's name. The flag is set if the caller was not authorized to use that
+/// name. The session then does not get the permissions that policies grant to the name.
 pub const UNAUTHORIZED_NAME_KEY: &str = "tenfour:UnauthorizedName";
 
 /// The contents of a session token. The cluster stores no record of a session.
@@ -15,8 +15,8 @@ pub struct Session {
     /// The user or role that the session acts as.
     #[serde(rename = "of")]
     pub subject: SessionSubject,
-    /// Session policies as JSON. These policies further restrict the permissions of the session's
-    /// user or role.
+    /// Session policies, as JSON. They further restrict the permissions of the session's user or
+    /// role.
     pub policies: Vec<String>,
     /// Condition keys and values that are added to the session's requests, such as the claims of a
     /// web identity.

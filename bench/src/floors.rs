@@ -73,7 +73,8 @@ pub fn run(arguments: &FloorsArguments) -> Result<()> {
     Ok(())
 }
 
-/// Times `work`, which returns the number of operations that it ran.
+/// Times `work`, which returns the number of operations that it ran. Returns the mean cost of one
+/// operation.
 fn measure(
     name: &'static str,
     work: impl FnOnce() -> io::Result<usize>,

@@ -16,9 +16,9 @@ use tenfour_rdma::{Endpoint, Fabric, Provider};
 /// Endpoint and credentials for the benchmark.
 #[derive(clap::Args, Clone, Debug)]
 pub struct GatewayArguments {
-    /// Directory of a local cluster run by `tenfour up`, from which the endpoints, credentials and
-    /// processes to measure are taken. Without this option, pass --endpoint, --access-key and
-    /// --secret-key, and --at for S3 over RDMA.
+    /// Directory of a local cluster run by `tenfour up`. It supplies the endpoints, the credentials
+    /// and the processes to measure. Without this option, pass --endpoint, --access-key and
+    /// --secret-key; for S3 over RDMA, also pass --at.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["at", "endpoint", "pids"])]
     data: Option<PathBuf>,
     /// The gateway's endpoints for S3 over RDMA: shm:PATH, tcp:ADDRESS:PORT, verbs:ADDRESS:PORT.
@@ -79,7 +79,6 @@ pub(super) struct BenchGateway {
     pub(super) region: String,
     pub(super) credentials: Credentials,
     pub(super) processes: Processes,
-    /// The cluster's directory, if it is a local cluster.
     dir: Option<PathBuf>,
     ca_bundle: Option<PathBuf>,
     bucket: String,

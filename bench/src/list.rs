@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tenfour_client::S3;
 use tenfour_daemon::table;
 
-/// Number of listings timed at each key count; the median is reported.
+/// The median time of these listings is reported.
 const LISTING_REPEATS: usize = 21;
 
 /// Options of `tenfour bench list`.

@@ -1,7 +1,7 @@
 //! Closed-loop load generator: each worker sends one request after another until the time is up.
 //!
 //! An object's content is derived from its number, and every byte read is verified. The generator
-//! itself does little work, because all contents are slices of one precomputed block. It still
+//! itself does little work, because all contents are slices of one precomputed block. However, it
 //! shares the machine with the servers, so the measured rates are lower bounds.
 
 use super::cost::Cost;
@@ -237,13 +237,12 @@ impl Measurement {
         self.latency_ns.value_at_quantile(quantile) as f64 / 1e3
     }
 
-    /// Total CPU time of all servers.
     pub(super) fn cpu_seconds(&self) -> f64 {
         self.server_cpu_by_role.values().sum()
     }
 }
 
-/// Runs one worker per client, and returns the results and the clients.
+/// Runs one worker per client. Returns the combined measurement, and the clients for reuse.
 pub(super) async fn run<W: LoadClient>(
     operation: Operation,
     objects: &ObjectSet,

@@ -192,8 +192,8 @@ async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> R
 }
 
 /// Waits until the cluster map is newer than `old_epoch` and every shard is on its assigned disk.
-/// Returns the time elapsed since a newer map was first seen with the repair still incomplete, or
-/// zero if that was never seen.
+/// Returns the repair's duration, counted from the first poll that saw a newer map and an
+/// incomplete repair. Returns zero if no poll saw that.
 async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Duration> {
     let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
     let mut degraded_since = None;

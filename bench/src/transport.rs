@@ -1,5 +1,5 @@
-//! The clients that `tenfour bench rdma`, `train` and `encryption` compare: a plain S3 client over
-//! HTTP, and the SDK over one RDMA transport.
+//! The two clients that `tenfour bench rdma`, `train` and `encryption` compare: a plain S3 client
+//! over HTTP, and the tenfour SDK, which speaks the native (RDMA) protocol.
 //!
 //! Invariant: both clients do the same work. A PUT starts with the object's data in memory, as in a
 //! training job. A GET reads into the worker's buffer, and then verifies the data.
@@ -21,8 +21,8 @@ pub(super) const HTTP_TRANSPORT_NAME: &str = "http";
 /// small objects.
 const POOL_EXTRA_BYTES: usize = 16 << 20;
 
-/// A client for one transport: HTTP, or the native protocol over shm, tcp or verbs. All of its
-/// workers share it.
+/// A client for one transport: HTTP, or the native protocol over shm, tcp or verbs. All workers on
+/// that transport share this client.
 pub(super) struct Transport {
     /// Label in the results tables: `http`, or the name of the native transport.
     pub(super) name: String,
@@ -89,13 +89,13 @@ impl Transport {
     }
 }
 
-/// Sends one request at a time, and owns the buffer that its PUTs send and its GETs fill.
+/// Sends one request at a time. Owns one buffer, which holds the body of a PUT or receives the body
+/// of a GET.
 pub(super) enum Worker {
     Http(HttpWorker),
     Native(NativeWorker),
 }
 
-/// A multipart upload in progress.
 pub(super) struct Upload {
     key: String,
     id: String,
@@ -226,7 +226,7 @@ pub(super) struct HttpWorker {
 }
 
 impl HttpWorker {
-    /// Resizes the buffer to exactly `bytes`, and returns it.
+    /// Resizes the buffer to exactly `len` bytes, and returns it.
     fn resize_buffer(&mut self, bytes: u64) -> Result<&mut [u8]> {
         self.buffer.resize(usize::try_from(bytes)?, 0);
         Ok(&mut self.buffer)

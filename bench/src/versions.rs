@@ -9,7 +9,6 @@ use tenfour_daemon::table;
 
 /// Number of timed requests of each kind; the median is reported.
 const SAMPLE_COUNT: usize = 101;
-/// Keys per listing page.
 const PAGE_KEYS: usize = 1000;
 
 /// Options of `tenfour bench versions`.

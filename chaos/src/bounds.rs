@@ -1,6 +1,6 @@
-//! `tenfour-chaos bounds`: measures recovery times and checks them against limits. Covers metadata
-//! leader failover, a restart of all processes, the repair of a wiped node, and the read slowdown
-//! while a node is dead.
+//! `tenfour-chaos bounds`: measures how well a cluster copes with faults, and checks the results
+//! against limits. Measures the time for a metadata leader failover, for a restart of all processes
+//! and for the repair of a wiped node. Also measures how much a dead node slows reads down.
 //!
 //! Faults are injected one at a time into a cluster that holds data. Recovery and latency are
 //! measured as clients see them.
@@ -32,7 +32,7 @@ const OBJECT_BYTES_MAX: u64 = 8 << 20;
 const WRITER_COUNT: u64 = 4;
 /// Timeout of a probe: a PUT and a GET that test whether the cluster serves requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of probe keys, chosen so that every metadata group owns at least one of them.
+/// Number of keys that are probed. There are enough for every metadata group to own at least one.
 const PROBE_KEY_COUNT: u32 = 12;
 /// Duration of each read latency measurement.
 const READ_DURATION: Duration = Duration::from_secs(12);

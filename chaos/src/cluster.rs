@@ -1,4 +1,5 @@
-//! A cluster under test, started with `tenfour up`; its processes are discovered through `/proc`.
+//! A cluster under test. It runs under the supervisor `tenfour up`, and its processes are
+//! discovered through `/proc`.
 //!
 //! `tenfour up` restarts processes that die, so the harness need not restart a process that it
 //! kills. `tenfour up` also stops the whole cluster when its standard input closes, so the cluster
@@ -22,8 +23,8 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
 const START_TIMEOUT: Duration = Duration::from_secs(90);
-/// Timeout for a graceful shutdown: gateways, nodes and metadata replicas stop one role at a time,
-/// and each role gets 30 s.
+/// Timeout for a graceful shutdown. `tenfour up` stops the gateways, nodes and metadata replicas
+/// one role at a time, and allows 30 s per role.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Access key and secret key of the root user.
 pub const ROOT_CREDENTIALS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
@@ -76,8 +77,8 @@ pub struct Cluster {
     pub dir: PathBuf,
     /// S3 HTTP endpoints, one per gateway.
     pub http_endpoints: Vec<String>,
-    /// One native-protocol (RDMA) endpoint per gateway, alternating between `tcp_endpoints` and
-    /// `shm_endpoints`.
+    /// One native-protocol (RDMA) endpoint per gateway. Gateways at even indexes have their TCP
+    /// endpoint here, and the others their shared-memory endpoint.
     pub rdma_endpoints: Vec<String>,
     /// Each gateway's native-protocol endpoint over TCP.
     pub tcp_endpoints: Vec<String>,

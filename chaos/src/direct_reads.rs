@@ -27,8 +27,7 @@ const GETS_IN_FLIGHT: u64 = 2;
 /// Number of warm-up reads by each of a client's concurrent readers. They fault in the memory that
 /// the client shares with the servers.
 const WARM_UP_READS: u64 = 4;
-/// The hypothetical cluster to which `print_model` extrapolates: its number of hosts, and the speed
-/// of each host's network port in bytes per second.
+/// Number of hosts in the hypothetical cluster to which `print_model` extrapolates the results.
 const MODEL_HOSTS: f64 = 14.0;
 const MODEL_PORT_BYTES_PER_SECOND: f64 = 400e9 / 8.0;
 const GIB: f64 = (1u64 << 30) as f64;
@@ -114,7 +113,8 @@ impl ResourceUsage {
     }
 }
 
-/// Measures each transport, and prints its results. Missing a performance target is not an error.
+/// Benchmarks each transport, and prints its results. Returns the number of violations, which is
+/// always 0: a missed performance target does not count as one.
 pub async fn run(
     arguments: DirectReadsArguments,
     namespace_error: Option<anyhow::Error>,
@@ -280,9 +280,10 @@ fn print_table(transport: &str, totals: &[CaseTotals; 3]) {
     );
 }
 
-/// Prints an extrapolation to `MODEL_HOSTS` hosts, each with one node, one gateway and one network
-/// port: the read throughput to external clients if only the ports limit it, and the CPU cores that
-/// this needs at the measured CPU time per byte.
+/// Extrapolates the results to `MODEL_HOSTS` hosts, each with one node, one gateway and one network
+/// port. Prints the read throughput to external clients, assuming that only the ports limit it.
+/// Also prints the number of CPU cores that this throughput needs at the measured CPU time per
+/// byte.
 fn print_model(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) {
     println!(
         "| model: {MODEL_HOSTS} hosts with 400G ports, CPU as over `{transport}` | GB/s | gateway, \

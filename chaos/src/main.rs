@@ -1,7 +1,7 @@
 //! `tenfour-chaos`: runs a cluster under load and faults, and checks its invariants.
 
-// A run is one deeply nested future that contains the futures of all its clients, so it needs a
-// higher recursion limit.
+// The compiler needs a higher recursion limit, because a test run is one deeply nested future that
+// contains the futures of all its clients.
 #![recursion_limit = "256"]
 
 use anyhow::Result;
@@ -26,8 +26,7 @@ struct Arguments {
 enum Command {
     /// Run a cluster under load and injected faults.
     Run(run::RunArguments),
-    /// Measure how long the cluster takes to recover from severe failures, and check each time
-    /// against its limit.
+    /// Measure the cluster's recovery times after severe failures, and compare each with its limit.
     Bounds(bounds::BoundsArguments),
     /// Split a metadata group with many objects under load and check the result.
     Split(split::SplitArguments),
@@ -78,7 +77,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the command, and returns the number of failed checks.
+/// Runs the subcommand, and returns the number of failed checks. `namespace_error` is set if the
+/// subcommand needs private namespaces and they could not be created.
 async fn execute(command: Command, namespace_error: Option<anyhow::Error>) -> Result<usize> {
     match command {
         Command::Run(arguments) => run::run(arguments, namespace_error).await,

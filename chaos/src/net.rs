@@ -61,7 +61,7 @@ pub struct TestNetwork {
     addresses_by_process: Vec<(String, Ipv4Addr)>,
 }
 
-/// A network partition, which lasts until it is passed to `end_partition`.
+/// A network partition, which lasts until this value is passed to `end_partition`.
 #[derive(Clone, Copy, Debug)]
 pub struct Partition {
     rule_priority: u32,

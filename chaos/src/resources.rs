@@ -1,4 +1,5 @@
 //! Checks the resource usage and exits of the cluster's processes, using `/proc` and their logs.
+//! Problems are reported as violations of invariant I9 in `docs/TESTING.md`.
 
 use crate::checks::Violation;
 use crate::cluster::Cluster;
@@ -24,8 +25,8 @@ pub struct Usage {
     pub pid: i32,
     /// Resident memory.
     pub memory_kib: u64,
-    /// Number of open file descriptors, excluding the metadata store's table files, of which each
-    /// metadata group may keep up to 900 open.
+    /// Number of open file descriptors. The metadata store's table files are not counted, because
+    /// each metadata group may keep up to 900 of them open.
     pub descriptors: u64,
 }
 
@@ -100,8 +101,8 @@ pub fn check_usage(
 }
 
 /// Reports panics, and process exits that no injected fault caused, including exits during
-/// shutdown. The faults' times are relative to `start_us`, the start of the run in µs since the
-/// Unix epoch.
+/// shutdown. `start_us` is the start of the run, in µs since the Unix epoch. The times in `faults`
+/// are relative to it.
 pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -> Vec<Violation> {
     let mut violations: Vec<Violation> =
         unexplained_exits(&cluster.exit_log_lines(), faults, start_us)

@@ -1,5 +1,6 @@
-//! Executes one run: starts a cluster, applies load and faults, reads everything back, and checks
-//! the invariants.
+//! Executes one chaos test run: starts a cluster, applies load and faults, reads everything back,
+//! and checks the invariants. `docs/TESTING.md` defines the invariants and their ids, such as I7
+//! and I9.
 
 use crate::checks;
 use crate::checks::Violation;
@@ -65,7 +66,8 @@ pub struct RunArguments {
     /// Comma-separated fault kinds to inject, or `none` [default: all].
     #[arg(long, value_name = "LIST")]
     pub faults: Option<String>,
-    /// Treat orphaned shards on disk as a violation.
+    /// Treat orphaned shards (shards on disk that belong to no stripe in the metadata) as a
+    /// violation.
     #[arg(long)]
     pub no_orphans: bool,
     /// Directory in which to keep the history, logs and report. If an invariant was violated, the
@@ -294,7 +296,7 @@ async fn run_cluster(
     Ok(report)
 }
 
-/// Runs with an odd seed encrypt their objects, and therefore cannot use direct reads.
+/// Whether the run with this seed encrypts its objects. Such a run cannot use direct reads.
 fn encrypts_objects(seed: u64) -> bool {
     seed % 2 == 1
 }
@@ -325,8 +327,8 @@ pub fn remove_data(cluster_dir: &Path) -> Result<()> {
 }
 
 /// Runs the load and faults. Once the load has started, failures are reported as violations rather
-/// than errors. Besides the report, returns the stripe table of the idle cluster, if it could be
-/// read.
+/// than errors. Returns the report, and the stripe table (the metadata of all stripes) if it could
+/// be read once the cluster was idle.
 async fn run_workload(
     cluster: &Cluster,
     arguments: &RunArguments,
@@ -526,10 +528,10 @@ async fn run_workload(
     } else {
         Duration::ZERO
     };
-    // Wait until the stripes of overwritten objects have left the stripe table. A stripe stays in
-    // the table while a reader or the latest backup may still need it. Nodes garbage-collect the
-    // shards of such stripes once the gateways stop, so the disk check would report those shards as
-    // missing if its copy of the table still listed the stripes.
+    // Wait until the stripes of overwritten objects have left the stripe table. Such a stripe stays
+    // in the table while a reader or the latest backup may still need it. Once the gateways stop,
+    // the nodes garbage-collect its shards. If `final_stripe_table` still listed the stripe, the
+    // disk check would report those shards as missing.
     let mut final_stripe_table = None;
     match convergence::wait_for_convergence(cluster, timeout, true).await {
         Ok(mut convergence) => {

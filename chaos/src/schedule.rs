@@ -1,12 +1,14 @@
 //! Plans a run's faults in advance, from its seed.
 //!
-//! The plan aims to ensure that at most four nodes, one metadata replica and one
-//! gateway are faulty at any time. A killed process counts as faulty until its supervisor is
-//! expected to have restarted it. A node with corrupted files counts as faulty for the rest of the
-//! run. A wiped node counts as faulty until its shards are expected to be rebuilt. Faults that
-//! exceed the cluster's tolerance (killing many nodes, or all processes) are injected alone, with a
-//! fault-free period before and after. In a [small](is_small_cluster) cluster, only one node is faulty at a
-//! time.
+//! The plan aims to keep at most four nodes, one metadata replica and one gateway faulty at any
+//! time. In a [small](is_small_cluster) cluster, only one node is faulty at a time.
+//!
+//! A killed process counts as faulty until its supervisor is expected to have restarted it. A node
+//! with corrupted files counts as faulty for the rest of the run. A wiped node counts as faulty
+//! until its shards are expected to be rebuilt.
+//!
+//! An outage is a fault that exceeds the cluster's tolerance: it kills many nodes, or all
+//! processes. Each outage is injected alone, with a fault-free period before and after.
 
 use clap::ValueEnum;
 use rand::rngs::StdRng;
@@ -27,20 +29,20 @@ pub const NODES_WITH_DATA_LOSS_MAX: usize = 2;
 /// Maximum number of nodes with flipped bits. The corruption may go undetected, and so unrepaired,
 /// until the data is read.
 const BIT_FLIP_NODES_MAX: usize = 1;
-/// Maximum number of nodes killed simultaneously.
+/// Maximum number of nodes that one round of `KillNode` faults kills simultaneously.
 const KILLED_AT_ONCE_MAX: usize = 4;
 /// Time allowed for a killed process to restart. The supervisor waits up to 10 s before restarting
 /// it.
 const RESTART_TIME: Duration = Duration::from_secs(15);
-/// Time allowed for recovery from `StopGateway`, which restarts the gateway twice, and from
-/// `WipeMeta`, after which the replica must rejoin its groups.
+/// Time allowed for recovery from `StopGateway` and `WipeMeta`. `StopGateway` restarts the gateway
+/// twice. After `WipeMeta`, the replica must rejoin its metadata groups.
 const SLOW_RECOVERY_TIME: Duration = Duration::from_secs(40);
 /// Time allowed to rebuild the shards of a wiped node.
 const REBUILD_TIME: Duration = Duration::from_secs(60);
-/// How long a process still counts as faulty after the end of a fault that has a duration, such as
-/// a pause or a partition.
+/// How long a process still counts as faulty after a lasting fault, such as a pause or a partition,
+/// has ended.
 const PAUSE_RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// Maximum duration of a pause, or of another fault with a duration.
+/// Maximum duration of a lasting fault, such as a pause or a partition.
 const FAULT_DURATION_MS_MAX: u64 = 6000;
 /// Number of nodes killed by `KillMany`.
 const KILL_MANY_NODE_COUNT_RANGE: std::ops::RangeInclusive<usize> = 5..=9;
@@ -57,8 +59,8 @@ pub const SMALL_DISK_NODE_COUNT: u32 = 2;
 const FAULT_INTERVAL_RANGE_MS: std::ops::Range<u64> = 400..3000;
 
 /// Whether a cluster has fewer nodes than a full stripe has shards. Such a cluster may tolerate
-/// only one node failure, and none at all while some shards are stored on disks other than their
-/// assigned ones.
+/// only one node failure. It may tolerate none while some shards are stored on disks other than
+/// their assigned ones.
 pub fn is_small_cluster(node_count: usize) -> bool {
     node_count < TOTAL_SHARDS
 }

@@ -2,13 +2,13 @@
 
 use serde::Serialize;
 
-/// A violated invariant.
 #[derive(Clone, Debug, Serialize)]
 pub struct Violation {
     /// Id of the invariant in `docs/TESTING.md`, such as `I2`.
     pub invariant: &'static str,
     pub text: String,
-    /// Time of the violation on the history's clock, in µs, or 0 if no time applies.
+    /// Time of the violation in µs, on the clock of the operation history. It is 0 if no time
+    /// applies.
     pub at: u64,
 }
 

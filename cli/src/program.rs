@@ -17,9 +17,9 @@ use tenfour_daemon::process::removed::NodeRemovedError;
 use tenfour_daemon::process::{self, ProcessArguments};
 use tenfour_daemon::{exporter, log};
 
-/// Exit status when the configuration does not give this host the requested role, or the node was
-/// removed from the cluster. The service manager does not restart a process that exits with this
-/// status.
+/// Exit status for a process that should not run: the configuration does not give this host the
+/// requested role, or the node was removed from the cluster. The service manager does not restart a
+/// process that exits with this status.
 const EXIT_NOT_CONFIGURED: u8 = 77;
 /// Exit status for a usage error.
 const EXIT_USAGE: u8 = 2;
@@ -140,8 +140,8 @@ fn disable_oversized_huge_pages() {
 }
 
 /// Makes the process exit silently if standard output is closed early, as in `tenfour status |
-/// head`. The command may not have finished its work, so the exit status is that of a process
-/// killed by SIGPIPE.
+/// head`. The command may not have finished its work, so the process must not report success. It
+/// uses the exit status of a process killed by SIGPIPE.
 fn exit_on_broken_pipe() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic_info| {
@@ -173,7 +173,7 @@ fn run_command(command: Command, matches: &ArgMatches) -> Result<()> {
         Command::Join(arguments) => process::run(1, join::run(arguments)),
         Command::Meta(arguments) => process::run(cores, process::meta::run(arguments)),
         // Run the async runtime on half of the cores, and leave the rest to the storage threads.
-        // Each disk has at least three of those.
+        // Each disk has at least three storage threads.
         Command::Node(arguments) => process::run(cores / 2, process::node::run(arguments)),
         Command::Gateway(arguments) => process::run(
             cores,

@@ -15,7 +15,7 @@ pub struct AdminClient(SignedHttpClient);
 
 impl AdminClient {
     /// Creates a client for an `http://` or `https://` endpoint. Certificates are verified against
-    /// `ca_bundle`, or else the system's trust store.
+    /// `ca_bundle` if it is given, and otherwise against the system's trust store.
     pub fn new(
         endpoint: &str,
         (access_key, secret_key): (&str, &str),
@@ -35,8 +35,8 @@ impl AdminClient {
         Ok(Self(client.with_service_name("tenfour")))
     }
 
-    /// Posts JSON to `path`, and asks for a response of the media type `accept`. `path` must not
-    /// contain characters that need percent-encoding.
+    /// Posts JSON to `path`, with `accept` as the `Accept` header. `path` must not contain
+    /// characters that need percent-encoding.
     pub async fn post(&self, path: &str, json: String, accept: &str) -> Result<Lines, ClientError> {
         let headers = [("accept", accept), ("content-type", "application/json")];
         let request = UnsignedRequest {

@@ -1,5 +1,5 @@
-//! Request bodies: in-memory bytes, files, or a pattern that is generated on the fly. A pattern of
-//! any size costs almost no memory or CPU, which suits load tests.
+//! Request bodies: in-memory bytes, files, or test data that is generated on the fly (a `Pattern`).
+//! A pattern of any size costs almost no memory or CPU, which suits load tests.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -9,8 +9,8 @@ use std::pin::Pin;
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
 
-/// Size of the block that all patterns repeat. The size is prime, so that data misplaced by a
-/// power-of-two offset cannot match by accident.
+/// Size of the pseudo-random block that every `Pattern` repeats. The size is prime, so that data
+/// misplaced by a power-of-two offset cannot match by accident.
 const PATTERN_BLOCK_BYTES: usize = 1_048_573;
 /// Size of an outgoing body frame.
 const FRAME_BYTES: usize = 256 << 10;
@@ -78,9 +78,9 @@ impl Pattern {
         }
     }
 
-    /// Returns up to `max_len` bytes at `position`, without copying the block. The result may be
-    /// shorter, since it stops at the end of the seed or of the block. It is empty at the end of
-    /// the pattern.
+    /// Returns up to `max_len` bytes of the pattern at `position`, without copying the shared
+    /// block. A chunk never crosses the end of the eight-byte seed prefix or of the block. Returns
+    /// an empty chunk at the end of the pattern.
     fn chunk_at(&self, position: u64, max_len: usize) -> Bytes {
         let chunk_len = usize::try_from(self.len.saturating_sub(position))
             .unwrap_or(usize::MAX)

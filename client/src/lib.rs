@@ -1,9 +1,11 @@
 //! The tenfour SDK: S3 over RDMA, with retries and an optional fallback to HTTP.
 //!
-//! Start at [`native::Client`]. The crate has two other clients. [`token`] sends requests over HTTP
-//! and bodies over RDMA. [`S3`] is a minimal HTTP client with SigV4, for demos, load generation and
-//! tests against any S3 endpoint. It keeps no state except its connections, and never retries,
-//! since a load generator must see every failure.
+//! Start at [`native::Client`]. The crate also has these clients:
+//!
+//! - [`token`] sends requests over HTTP and bodies over RDMA.
+//! - [`S3`] is a minimal HTTP client with SigV4, for demos, load generation and tests against any
+//!   S3 endpoint. It keeps no state except its connections. It never retries, because a load
+//!   generator must see every failure.
 //!
 //! # Examples
 //!
@@ -70,8 +72,8 @@ use thiserror::Error;
 
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the start of a response. `response_timeout` extends it for a request that transfers
-/// data.
+/// Timeout for the start of a response. For a request that transfers data, `response_timeout` adds
+/// the transfer time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Slowest transfer rate that timeouts allow for, in bytes per second.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
@@ -162,9 +164,8 @@ impl S3 {
         Self::with_ca_bundle(endpoint, region, bucket, access_key, secret_key, None)
     }
 
-    /// Like `new`, but if `ca_bundle` is given, an `https://` endpoint is verified against that PEM
-    /// file instead of the system's trust store. The file must contain the endpoint's certificate
-    /// or its CA.
+    /// Like `new`, but verifies an `https://` endpoint against the PEM file `ca_bundle`, which must
+    /// contain the endpoint's certificate or its CA. With `None`, uses the system's trust store.
     pub fn with_ca_bundle(
         endpoint: &str,
         region: &str,
@@ -223,8 +224,8 @@ impl S3 {
         self.signed_client.send(request).await.map(drop)
     }
 
-    /// Lists the versions of the keys under `prefix`, and returns only the number of versions and
-    /// delete markers on the first page.
+    /// Returns the number of versions and delete markers on the first page of a ListObjectVersions
+    /// listing of `prefix`.
     pub async fn list_versions(&self, prefix: &str) -> Result<usize, ClientError> {
         let mut request = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
         request.query = [
@@ -330,8 +331,8 @@ impl S3 {
             .map(Bytes::from)
     }
 
-    /// Streams a whole object and compares it with `expected`, holding only one frame in memory at
-    /// a time. Returns the object's size.
+    /// Streams a whole object and compares it with `expected`. Holds only one HTTP body frame in
+    /// memory at a time. Returns the object's size.
     pub async fn get_compare(&self, key: &str, expected: &Pattern) -> Result<u64, ClientError> {
         let mut body = self.get(key, None).await?.into_body();
         let mut position = 0;

@@ -1,8 +1,8 @@
 //! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header.
 //!
 //! This module is independent of specific S3 operations. It builds paths without a URL library,
-//! which would resolve `.` and `..` segments in a key and so produce a validly signed request for
-//! another object, another bucket, or the bucket itself.
+//! because a library would resolve `.` and `..` segments in a key. The result would be a validly
+//! signed request for another object, another bucket, or the bucket itself.
 //!
 //! Invariants: a request is sent exactly as it was signed, and the signature covers every header
 //! except `Content-Length`. Paths contain only validated bucket names and keys.
@@ -24,8 +24,8 @@ use tokio::time::timeout;
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// `TCP_USER_TIMEOUT`: the connection is closed if data or keepalive probes stay unacknowledged for
-/// this long. It leaves a margin for a healthy gateway, which may stop reading from the socket for
-/// up to half this time while it waits for storage nodes.
+/// this long. The value is twice the time for which a healthy gateway may stop reading from the
+/// socket while it waits for storage nodes.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of an error body that is read and reported.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
@@ -43,7 +43,7 @@ pub(crate) struct SignedHttpConfig<'a> {
 /// A client for an S3 service, with one user's credentials. Clones share their connections.
 #[derive(Clone)]
 pub(crate) struct SignedHttpClient {
-    /// Scheme and authority.
+    /// The URL's scheme and authority, such as `http://host:9000`.
     origin: String,
     host: String,
     /// Prefix of every path, without a trailing slash.

@@ -22,8 +22,8 @@ use tokio_rustls::rustls::{
 
 /// Maximum number of idle connections in the pool.
 const IDLE_CONNECTIONS_MAX: usize = 256;
-/// Maximum number of response headers. It exceeds the number that a gateway can store with an
-/// object, so that every object can be read back.
+/// Maximum number of response headers. It is larger than the number of headers that a gateway can
+/// store with an object, so that every object can be read back.
 const HEADERS_MAX: usize = 2048;
 
 /// A connection pool for one service, shared between clones.
@@ -111,9 +111,9 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Client
     }
 }
 
-/// A certificate verifier that behaves like rustls's, except that the server's own certificate may
-/// be a trusted CA certificate. `openssl req -x509` creates such self-signed certificates, and
-/// other clients accept them.
+/// A certificate verifier that behaves like rustls's, with one exception: the server may present a
+/// trusted CA certificate as its own. `openssl req -x509` creates such self-signed certificates,
+/// and other clients accept them.
 #[derive(Debug)]
 struct CertVerifier {
     webpki_verifier: Arc<WebPkiServerVerifier>,

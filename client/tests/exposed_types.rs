@@ -1,8 +1,9 @@
-//! Pins the types of `tenfour-rdma` and `tenfour-types` that `tenfour-client` exposes in its public
-//! API, as they were in release be64bb09. `released/be64bb09/api.rs` covers the SDK's own types.
+//! Checks that the types of `tenfour-rdma` and `tenfour-types` that `tenfour-client` exposes have
+//! not changed since the release at commit be64bb09. `released/be64bb09/api.rs` does the same for
+//! the SDK's own types.
 //!
-//! No pattern here uses `..` and no match has a wildcard arm, so renaming or adding a field or
-//! variant breaks this file, as it would break a user's program.
+//! No pattern here uses `..`, and no match has a wildcard arm. Renaming or adding a field or
+//! variant therefore breaks this file, as it would break a user's program.
 #![allow(
     dead_code,
     unused_variables,

@@ -39,9 +39,9 @@ const LIBRARY_LEVELS: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hy
 /// rejected request as an error.
 const SUPPRESSED_TARGET: &str = "s3s";
 
-/// Maps each crate of an earlier release to the crates that were later split from it. A log filter
-/// that names the original crate also applies to the newer crates, so existing filters keep
-/// working.
+/// Pairs each crate name from an earlier release with the crates that were later split from that
+/// crate. A log filter that names the original crate also applies to the newer crates, so existing
+/// filters keep working.
 const SPLIT_CRATES: &[(&str, &[&str])] = &[
     ("tenfour_cli", &["tenfour_daemon"]),
     ("tenfour_metadata", &["tenfour_metadata_client"]),
@@ -57,7 +57,7 @@ const SPLIT_CRATES: &[(&str, &[&str])] = &[
         ],
     ),
 ];
-/// Set by systemd to the device and inode of the journal stream.
+/// systemd sets this variable to the device and inode numbers of the journal stream.
 const JOURNAL_ENV_VAR: &str = "JOURNAL_STREAM";
 
 /// Handle for replacing the log filter at run time.
@@ -76,7 +76,7 @@ pub enum LogFormat {
 }
 
 impl LogFormat {
-    /// Switches this process to this format.
+    /// Makes this the log format of the whole process.
     pub fn set_for_process(self) {
         IS_JSON.store(self == Self::Json, Ordering::Relaxed);
     }
@@ -115,7 +115,8 @@ pub fn validate_level(level: &str) -> Result<()> {
     parse_filter("log_level", level).map(drop)
 }
 
-/// Initializes logging at `level`, unless `TENFOUR_LOG` overrides it.
+/// Initializes logging at `level`, unless `TENFOUR_LOG` overrides it. With JSON or journal output,
+/// also installs a panic hook that formats panics the same way.
 pub fn init(level: &str) -> Result<()> {
     let directives = std::env::var(FILTER_ENV_VAR).unwrap_or_else(|_| level.to_owned());
     let has_priority_prefix = stderr_is_journal();
@@ -209,7 +210,7 @@ fn with_priority_prefix(level: Level, text: &str) -> String {
         .collect()
 }
 
-/// Formats events as text or JSON, with an optional priority prefix.
+/// Formats events as text or JSON, optionally prefixed with their syslog priority.
 struct LineFormatter<F> {
     text_formatter: F,
     has_priority_prefix: bool,
@@ -325,8 +326,8 @@ fn format_json_event(
     line.to_string()
 }
 
-/// Parses a comma-separated list of `level` and `target=level` directives, applied on top of
-/// `LIBRARY_LEVELS`. `option_name` is only used in error messages.
+/// Parses a comma-separated list of `level` and `target=level` directives, which override the
+/// defaults in `LIBRARY_LEVELS`. `option_name` is only used in error messages.
 fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
     let (mut filter, mut inherited_filter) = (Targets::new(), Targets::new());
     for directive in LIBRARY_LEVELS

@@ -1,12 +1,12 @@
-//! Lists mounted file systems, and checks that new data is not written into a mount point whose
-//! disk is not mounted.
+//! Lists mounted file systems, and prevents writing new data below a mount point whose disk is not
+//! mounted.
 //!
 //! An unmounted mount point looks like any other empty directory. The checks therefore rely on what
 //! the host declares (`/etc/fstab`, systemd mount units), and on the convention that disks are
 //! mounted below `/mnt` or `/media`.
 //!
-//! A `root` parameter is the directory below which all system paths are looked up. It is `/` except
-//! in tests.
+//! Functions with a `root` parameter look up all system paths below that directory. It is `/`
+//! except in tests.
 
 use anyhow::{Result, bail};
 use std::fs;
@@ -134,8 +134,9 @@ pub fn require_declared_mounts_present(dir: &Path) -> Result<()> {
         .map_or(Ok(()), |location| location.check_declared_mounts())
 }
 
-/// Fails if a new disk or metadata store in `dir` would be written into an unmounted mount point: a
-/// declared one, or one that looks like a mount point below `/mnt` or `/media`.
+/// Fails if `dir` is at or below a mount point where nothing is mounted. Checks the declared mount
+/// points, and also directories below `/mnt` or `/media` that look like mount points. Call this
+/// before creating a disk or metadata store in `dir`.
 pub fn require_mounted(dir: &Path) -> Result<()> {
     DirLocation::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_mounted())
 }
@@ -196,12 +197,12 @@ impl<'a> DirLocation<'a> {
         Ok(())
     }
 
-    /// Whether the path looks like an unmounted mount point. That is the case if it is below `/mnt`
-    /// or `/media`, and its deepest existing directory below them is empty, or there is no such
-    /// directory.
+    /// Returns whether `dir` looks like an unmounted mount point. Only paths below `/mnt` or
+    /// `/media` can. Among `dir` and its ancestors below `/mnt` or `/media`, consider the deepest
+    /// one that exists. The result is true if that directory is empty, or if none exists.
     ///
-    /// As an exception, if the path itself exists and is two or more levels below `/mnt` or
-    /// `/media`, it is assumed to be intentional, even if it is empty.
+    /// Exception: if `dir` itself exists and is two or more levels below `/mnt` or `/media`, the
+    /// operator is assumed to have created it on purpose, even if it is empty.
     fn looks_like_mount_point(&self) -> bool {
         let Some(relative_path) = MOUNT_PARENTS
             .iter()

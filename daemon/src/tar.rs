@@ -8,7 +8,8 @@ pub const BLOCK_BYTES: usize = 512;
 /// Maximum length of a file name in a header.
 const NAME_MAX: usize = 100;
 
-/// Builds the header of a file. `mtime` is in seconds since the Unix epoch.
+/// Builds the header of a regular file with mode 0600, owned by root. `mtime` is in seconds since
+/// the Unix epoch.
 pub fn header(name: &str, size: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYTES]> {
     if name.len() > NAME_MAX {
         return Err(io::Error::new(

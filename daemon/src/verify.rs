@@ -17,7 +17,7 @@ const BATCH_STRIPES: u32 = 1024;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WidthSummary {
     pub stripes: usize,
-    /// Stripes with all their shards durable and intact.
+    /// Number of stripes whose shards are all durable and intact.
     pub full_width_stripes: usize,
     /// Highest number of missing or damaged shards in any stripe. A stripe that has lost more than
     /// four shards is unreadable.
@@ -71,8 +71,8 @@ async fn verify_rows(
             .zip(intact_counts)
             .partition(|(row, intact_count)| *intact_count == row.shape().total_shards());
         // A shard reported as missing may have been moved, or deleted with its object, after the
-        // stripe's row was read. Reread the rows, and verify once more those that could have more
-        // intact shards.
+        // stripe's row was read. So reread the rows of degraded stripes. Verify a stripe once more
+        // if it has more shards on running nodes than were found intact.
         let degraded_rows = refresh_rows(gateway.metadata(), degraded_rows).await?;
         let map = gateway.metadata().map();
         let (confirmed_degraded_rows, rows_to_recheck): (Vec<_>, Vec<_>) =

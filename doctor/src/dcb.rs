@@ -21,7 +21,7 @@ const DCB_ATTR_IEEE_PFC: u16 = 2;
 const DCB_ATTR_IEEE_APP_TABLE: u16 = 3;
 const DCB_ATTR_IEEE_APP: u16 = 1;
 const IEEE_8021QAZ_APP_SEL_DSCP: u8 = 5;
-/// Size of `nlmsghdr`, which is followed by `dcbmsg`.
+/// Size of `nlmsghdr`. A `dcbmsg` of `DCB_HEADER_BYTES` follows it.
 const NETLINK_HEADER_BYTES: usize = 16;
 const DCB_HEADER_BYTES: usize = 4;
 /// Timeout for the netlink response. This is only a safeguard, since the kernel responds
@@ -117,8 +117,8 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
     Ok(classes)
 }
 
-/// Parses `struct ieee_pfc`: the priority mask at offset 1, and 8-byte counters of pause frames
-/// sent (offset 8) and received (offset 72).
+/// Parses `struct ieee_pfc`. The priority mask is at offset 1. Two arrays hold an 8-byte counter
+/// per priority: pause frames sent at offset 8, and received at offset 72.
 fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     classes.pfc_priorities = Some(*value.get(1)?);
     let counter_at = |offset: usize| Some(u64::from_ne_bytes(*value.get(offset..)?.first_chunk()?));

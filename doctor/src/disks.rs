@@ -1,6 +1,6 @@
 //! Checks the data directories of nodes and metadata replicas. Each directory's disk must be
-//! mounted, not be shared with another of the node's directories, have free space, and make flushed
-//! writes durable.
+//! mounted, have free space, and make flushed writes durable. No two directories of a node should
+//! share a disk.
 
 use super::block_device::backing_disk;
 use super::finding::Finding;
@@ -70,9 +70,9 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
     findings
 }
 
-/// Returns a fatal finding if the disk is not mounted, so that its directory would end up on the
-/// system disk. A configured capacity that exceeds the file system's size is also taken as a sign
-/// of that, as a node does at startup.
+/// Returns a fatal finding if the disk is not mounted, because its directory would then end up on
+/// the system disk. The disk also counts as unmounted if its configured capacity exceeds the file
+/// system's size. A node makes the same check at startup.
 fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
     let dir_path = disk.dir.display();
     if let Some((mount_point, declaring_file)) =
@@ -133,7 +133,7 @@ fn check_dir_ownership_and_space(
         })
     });
     match path_under_root.metadata() {
-        // If the user `tenfour` does not exist, the processes must run as some other user, so
+        // If the user `tenfour` does not exist, the processes evidently run as another user, so
         // ownership is not checked.
         Err(error)
             if error.kind() == ErrorKind::NotFound

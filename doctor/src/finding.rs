@@ -1,4 +1,4 @@
-//! The result of a check: a description, a severity, and the commands that fix it.
+//! The result of a check: a description, a severity, and the commands that fix the problem.
 
 use serde::Serialize;
 

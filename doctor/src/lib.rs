@@ -5,8 +5,8 @@
 //! module for each subject, such as `devices`, `disks` and `limits`; `pair` checks the network path
 //! between two hosts.
 //!
-//! Each check reads files under a `HostRoot` and returns `Finding`s. No check changes anything. A
-//! check that cannot be run is reported as a finding too.
+//! Each check reads files under a `HostRoot` (`/`, or a mock directory in tests) and returns
+//! `Finding`s. No check changes anything. A check that cannot be run is reported as a finding too.
 
 mod block_device;
 mod dcb;
@@ -116,9 +116,8 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
 }
 
 /// Turns a failure to load the configuration files in /etc/tenfour into a finding. A permission
-/// error gets the severity `Unchecked`, because it is expected when `doctor` runs as a different
-/// user than the servers. Any other error is fatal, since it would also keep the servers from
-/// starting.
+/// error gets the severity `Unchecked`, because it is expected when `doctor` does not run as the
+/// servers' user. Any other error is fatal, since it would also keep the servers from starting.
 fn config_error_finding(error: &anyhow::Error) -> Finding {
     let mut causes = error
         .chain()
@@ -130,7 +129,8 @@ fn config_error_finding(error: &anyhow::Error) -> Finding {
     }
 }
 
-/// Runs all checks of one host. `query_dcb_settings` returns a network interface's DCB settings.
+/// Runs all checks of one host. `query_dcb_settings` returns a network interface's Data Center
+/// Bridging (DCB) settings.
 fn run_checks(
     root: &HostRoot,
     host_config: &HostConfig,
@@ -225,8 +225,8 @@ fn format_fix_script(findings: &[Finding]) -> String {
         } else {
             ""
         };
-        // Comment out every line of the description, which may quote several lines of a
-        // configuration file that the shell must not run.
+        // Comment out every line of the description. It may quote several lines of a configuration
+        // file, and the shell must not run them.
         let description = format!("{}: {}{no_fix_note}", finding.topic, finding.text);
         let comments = description.lines().map(|line| format!("# {line}"));
         let lines: Vec<String> = comments.chain(finding.commands.clone()).collect();

@@ -170,8 +170,9 @@ fn parse_limit(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
-/// Checks the locked memory limit. A limit that is too low is fatal if RDMA is required, and
-/// otherwise only a warning, because the process then falls back to another transport.
+/// Checks the locked memory limit. A limit that is too low is fatal if RDMA is required. Otherwise
+/// it is only a warning, because the process falls back to another transport. Returns `None` if the
+/// process registers no memory for RDMA.
 fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
     let Role {
         name: role_name,
@@ -228,7 +229,8 @@ fn check_nofile(role: &Role, limits: Limits) -> Finding {
     )
 }
 
-/// Adds the commands that raise a limit.
+/// Adds to `finding` the commands that raise a limit. `systemd_option` and `limit_name` are that
+/// limit's names in systemd units and in limits.conf(5).
 fn with_limit_fix(
     finding: Finding,
     source: LimitSource,

@@ -274,7 +274,7 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
         return Vec::new();
     }
     let mut findings = Vec::new();
-    // Gateways and clients connect to different listeners of a node, so each needs an RDMA address.
+    // A node has one listener for gateways and one for clients. Each needs an RDMA address.
     let endpoint_groups = host_config.roles.iter().flat_map(|role| {
         [
             (role.name, "", &role.endpoints),

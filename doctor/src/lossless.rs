@@ -1,5 +1,6 @@
 //! Checks that RoCE traffic uses a lossless traffic class. Inspects the card's trust mode (whether
-//! it prioritizes packets by DSCP), DSCP mapping, PFC, ECN and packet loss counters.
+//! it prioritizes packets by DSCP), its DSCP mapping, Priority Flow Control (PFC), Explicit
+//! Congestion Notification (ECN) and packet loss counters.
 
 use super::dcb::TrafficClasses;
 use super::devices::{Kind, RdmaPort};
@@ -173,7 +174,8 @@ fn check_card_qos(
 }
 
 /// Checks the ECN settings, which only NVIDIA's driver package exposes (docs.nvidia.com, Explicit
-/// Congestion Notification).
+/// Congestion Notification). ECN is enabled separately for the receiver (notification point,
+/// `roce_np`) and the sender (reaction point, `roce_rp`).
 fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> {
     let enable_files = ["roce_np", "roce_rp"]
         .map(|ecn_role| format!("sys/class/net/{interface}/ecn/{ecn_role}/enable/{priority}"));

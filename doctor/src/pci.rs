@@ -33,8 +33,8 @@ pub fn check(root: &HostRoot, ports: &[RdmaPort]) -> Vec<Finding> {
     findings
 }
 
-/// Checks whether the IOMMU translates the card's addresses. An IOMMU group of type `identity` is
-/// in passthrough mode (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
+/// Checks whether the IOMMU translates the DMA addresses of the port's card. An IOMMU group of type
+/// `identity` is in passthrough mode (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
 fn check_iommu(root: &HostRoot, card: &RdmaPort) -> Option<Finding> {
     let device_name = &card.device;
     let Some(group_type) = root.read_text(card.device_sysfs_path("iommu_group/type")) else {
@@ -100,7 +100,8 @@ fn check_gpudirect_support(root: &HostRoot) -> Finding {
     }
 }
 
-/// Finds PCI bridges that route transfers between an RDMA card and a GPU through the CPU.
+/// Finds PCI bridges whose ACS settings route transfers between an RDMA card and a GPU through the
+/// CPU.
 fn check_acs(root: &HostRoot) -> Finding {
     let (mut redirecting_bridges, mut has_unreadable_bridge) = (Vec::new(), false);
     for address in root.list_dir("sys/bus/pci/devices") {
@@ -109,7 +110,7 @@ fn check_acs(root: &HostRoot) -> Finding {
         }
         let config_space = fs::read(root.path(format!("sys/bus/pci/devices/{address}/config")))
             .unwrap_or_default();
-        // Non-root users can read only the first 64 bytes.
+        // Non-root users can read only the first 64 bytes of the configuration space.
         has_unreadable_bridge |= config_space.len() < EXTENDED_CAPABILITIES_OFFSET;
         if read_acs_control(&config_space).is_some_and(|control| control & ACS_REDIRECT_BITS != 0) {
             redirecting_bridges.push(address);

@@ -103,10 +103,10 @@ fn check_endpoint(
                  another port, or stop that process",
                 process.pid
             );
-            // Commands that stop the process are commented out, since it may well be in use.
+            // Comment out the commands that stop the other process, since someone may depend on it.
             Finding::fatal(TOPIC, text).with_fix(match process.systemd_service(root) {
-                // For a port published by Docker, only show the container: stopping docker-proxy's
-                // service (Docker itself) would stop every container.
+                // If Docker publishes the port, only show the container. The service that owns
+                // docker-proxy is Docker itself, and stopping it would stop every container.
                 _ if process.name == "docker-proxy" => format!("docker ps --filter publish={port}"),
                 Some(service) => format!("# systemctl disable --now {service}"),
                 None => format!("# kill {}", process.pid),

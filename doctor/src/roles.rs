@@ -13,7 +13,7 @@ use tenfour_node::RepairConfig;
 use tenfour_rdma::TRAFFIC_CLASS;
 use tenfour_types::HostPort;
 
-/// The processes configured for this host; empty if there is no configuration.
+/// The processes configured for this host. Empty if there is no configuration.
 #[derive(Default)]
 pub struct HostConfig {
     pub roles: Vec<Role>,
@@ -25,7 +25,8 @@ pub struct HostConfig {
     pub option_errors: Vec<String>,
 }
 
-/// A configured process and its requirements.
+/// A process that this host is configured to run (metadata replica, node or gateway), and its
+/// requirements.
 #[derive(Default)]
 pub struct Role {
     /// The subcommand, such as `node`.
@@ -69,8 +70,9 @@ impl ListenEndpoint {
         }
     }
 
-    /// Parses a listen address for shard traffic or RDMA clients. `default_provider` applies if the
-    /// address has no `verbs:` or `tcp:` prefix. Returns `None` for a Unix socket.
+    /// Parses a listen address for shard traffic or RDMA clients. An address may name its transport
+    /// with a `verbs:` or `tcp:` prefix; otherwise `default_provider` applies. Returns `None` for a
+    /// Unix socket.
     fn parse_fabric_endpoint(text: &str, default_provider: &str) -> Option<Self> {
         let (provider, address) = match text.split_once(':') {
             Some((provider @ ("verbs" | "tcp"), address)) => (provider, address),
@@ -95,8 +97,7 @@ impl ListenEndpoint {
 /// A data directory and its configured capacity.
 pub struct Disk {
     pub dir: PathBuf,
-    /// Configured capacity in bytes. `None` for a metadata directory, and for a node's disk that
-    /// has no `capacity` option.
+    /// `None` for a metadata directory, and for a node's disk that has no `capacity` option.
     pub capacity: Option<u64>,
 }
 
@@ -116,7 +117,8 @@ impl HostConfig {
         Ok(host_config)
     }
 
-    /// Adds the process if this host runs it, and returns its TCP listen addresses.
+    /// Adds the role that `T` configures, if this host runs it. Returns the role's TCP listen
+    /// addresses.
     fn add_role_if_configured<T: ProcessFile + ProcessRequirements + Validate>(
         &mut self,
         config_path: Option<&Path>,

@@ -95,7 +95,7 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
 }
 
 /// Warns about a slow clock source. With such a source, each clock read needs a system call or a
-/// bus access of about a microsecond.
+/// bus access, and takes about a microsecond.
 fn check_clock_source(root: &HostRoot) -> Option<Finding> {
     let current_source = root.read_text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
     if !["hpet", "acpi_pm", "jiffies"].contains(&current_source.as_str()) {
@@ -139,8 +139,8 @@ fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
             CLOCK_TOPIC,
             format!("{} is synchronising the clock", process.name),
         ),
-        // Without kthreadd (PID 2) the process list is incomplete: this is a container, or other
-        // users' processes are hidden. A time daemon may be running unseen.
+        // If kthreadd (PID 2) is not visible, the process list is incomplete: this is a container,
+        // or other users' processes are hidden. A time daemon may be running unseen.
         None if root.read_text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unchecked(
             CLOCK_TOPIC,
             "cannot check whether the clock is synchronised: the host's processes are not visible \

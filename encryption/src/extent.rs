@@ -2,8 +2,8 @@
 //! into separately authenticated 64 KiB chunks, called packages, so that a range can be read
 //! without decrypting the whole extent.
 //!
-//! A manifest records an extent's length in plaintext bytes. The stored form is longer by
-//! [`TRAILER_BYTES`] per package: see [`stored_bytes`].
+//! An object's manifest (its list of extents) records each extent's length in plaintext bytes. The
+//! stored form is longer by [`TRAILER_BYTES`] per package: see [`stored_bytes`].
 //!
 //! A package decrypts only at the position where it was encrypted. The extent's key is derived from
 //! the object's data key, the stripe id and the extent's offset in the stripe. The package number
@@ -11,10 +11,12 @@
 //! or replayed from another stripe.
 //!
 //! Invariant: no nonce is reused with the same key. Each derived key belongs to one offset of one
-//! stripe, and a stripe is written only once. A rollback can still cause a stripe id to be issued
-//! twice, and so repeat a derived key: metadata replicas may be restored from old copies of their
-//! data directories, or a machine snapshot may be resumed twice. Even then the nonces differ,
-//! because each encryption of an extent starts from a random nonce.
+//! stripe, and a stripe is written only once.
+//!
+//! A derived key can still repeat if a rollback causes a stripe id to be issued twice. This can
+//! happen when metadata replicas are restored from old copies of their data directories, or when a
+//! machine snapshot is resumed twice. Even then the nonces differ, because each encryption of an
+//! extent starts from a random nonce.
 
 use crate::{DataKey, DecryptError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -55,8 +57,7 @@ pub struct PackageRange {
     pub skip_bytes: usize,
 }
 
-/// Finds the packages that cover the non-empty `range` of an extent with `extent_len` bytes of
-/// plaintext.
+/// Finds the packages that cover `range`, which must not be empty.
 pub fn covering_packages(range: Range<usize>, extent_len: usize) -> PackageRange {
     let first_package = range.start / PACKAGE_PLAINTEXT_BYTES;
     let stored_end = range.end.div_ceil(PACKAGE_PLAINTEXT_BYTES) * PACKAGE_BYTES;
@@ -193,8 +194,8 @@ impl ExtentDecryptor {
         ));
         let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
         if is_planted(Bug::AuthTagIgnored) {
-            // Bug planted for tests: skip the tag check. In counter mode, encrypting the ciphertext
-            // again yields the plaintext.
+            // Deliberate bug, enabled only by tests: skip the tag check. In counter mode,
+            // encrypting the ciphertext again yields the plaintext.
             let ignored_tag = &mut [0; TAG_BYTES];
             let result = self.key.seal_out_of_place_scatter(
                 nonce()?,

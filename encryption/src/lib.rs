@@ -1,6 +1,8 @@
-//! Object encryption with AES-256-GCM, and wrapping of data keys. Uses no I/O or clocks.
+//! Object encryption with AES-256-GCM, and wrapping (encryption) of the per-object data keys. The
+//! crate does no I/O and reads no clock.
 //!
-//! Data is encrypted before it is erasure-coded, so nodes, scrub and repair never see plaintext.
+//! Data is encrypted before it is erasure-coded, so storage nodes, scrub and repair never see
+//! plaintext.
 //!
 //! Start at [`extent`], which encrypts the part of an object that is stored in one stripe.
 //! [`data_key`] defines the per-object keys, and [`wrap`] defines the keys that encrypt the data

@@ -1,10 +1,13 @@
-//! Key-encryption keys. There are three kinds: the keys in the cluster's keyring, the master key
-//! that encrypts the keyring, and the key that an SSE-C client sends with each request.
+//! Keys that wrap (encrypt) other keys. There are three kinds:
 //!
-//! Invariant: no AES-GCM key is used twice. Each wrap operation derives a fresh key from the
-//! wrapping key and a random 192-bit salt, so one wrapping key can wrap any number of keys. Used
-//! directly with random 96-bit nonces, a wrapping key would be limited to 2³² wrap operations,
-//! which a busy cluster reaches within days.
+//! - the keys in the cluster's keyring;
+//! - the master key, which encrypts the keyring;
+//! - the key that an SSE-C client sends with each request.
+//!
+//! Invariant: no AES-GCM key is used twice. Each wrap operation derives a fresh AES-GCM key from
+//! the wrapping key and a random 192-bit salt. One wrapping key can therefore wrap any number of
+//! keys. Without this derivation, random 96-bit nonces would limit a wrapping key to 2³²
+//! operations. A busy cluster reaches that limit within days.
 
 use crate::data_key::KEY_BYTES;
 use crate::{DataKey, DecryptError};
@@ -43,8 +46,7 @@ impl WrappingKey {
         LessSafeKey::new(UnboundKey::from(key_material))
     }
 
-    /// Encrypts a key. `context` is authenticated as associated data, so unwrapping requires the
-    /// same `context`.
+    /// Encrypts `key`. `context` is authenticated, so unwrapping requires the same value.
     ///
     /// # Panics
     /// If the operating system's random number generator fails.

@@ -1,6 +1,7 @@
 //! Checks that decryption rejects packages (separately authenticated chunks of ciphertext) that
-//! were modified, moved, dropped or replayed. With the `planted-bugs` feature, also checks that
-//! each forgery is accepted when the corresponding bug is injected.
+//! were modified, moved, dropped or replayed. The `planted-bugs` feature adds deliberate bugs that
+//! skip these checks. With that feature, the test also verifies that each bug lets its forgery
+//! through.
 
 use tenfour_encryption::{DataKey, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES};
 use tenfour_types::bugs::Bug;
@@ -80,7 +81,7 @@ fn decrypts_after_forgery(forgery: Option<Forgery>) -> bool {
         .all(package_decrypts)
 }
 
-/// All cases are in one test, because an injected bug affects the whole process.
+/// All cases are in one test, because a planted bug affects the whole process.
 #[test]
 fn forgeries_are_rejected_unless_their_bug_is_planted() {
     assert!(decrypts_after_forgery(None));

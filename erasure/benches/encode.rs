@@ -1,11 +1,12 @@
-//! Compares the encoders, as `tenfour bench encode` does, without building the rest of tenfour.
+//! Compares the Reed-Solomon encoders, as `tenfour bench encode` does, without building the rest of
+//! tenfour.
 //!
 //! Run with `cargo bench -p tenfour-erasure --features bench --bench encode`. Environment
 //! variables:
 //!
 //! - `ISAL`: path of the ISA-L library, to include it in the comparison
 //! - `SHARDS`: comma-separated shard sizes in bytes
-//! - `ROUNDS`: number of rounds
+//! - `ROUNDS`: how often each measurement is repeated
 //! - `MS`: duration of each measurement in milliseconds
 
 use std::env;

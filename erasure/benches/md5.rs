@@ -13,7 +13,7 @@ use tenfour_erasure::{Md5, Md5Lanes};
 
 const ROUNDS: usize = 9;
 const MEASURE_DURATION: Duration = Duration::from_millis(8);
-/// Bytes per stream in each update, as in the gateway.
+/// Bytes that one MD5 update hashes from each stream. The gateway uses the same size.
 const UPDATE_BYTES: usize = 64 << 10;
 /// Total size of the streams in the cache-cold runs; larger than the last-level cache.
 const COLD_CACHE_TOTAL_BYTES: usize = 192 << 20;

@@ -1,8 +1,8 @@
 //! Block checksums: one CRC-64/NVME per `CRC_BLOCK_BYTES` of a shard's payload.
 //!
 //! CRC-64/NVME is the checksum that S3 clients send by default. The block CRCs can be combined into
-//! the object's CRC without a second pass over the data. A CRC detects accidental corruption only;
-//! a BLAKE3 digest over the block CRCs protects against tampering.
+//! the object's CRC without a second pass over the data. A CRC detects only accidental corruption.
+//! To detect tampering, a BLAKE3 digest over the block CRCs is used, outside this module.
 //!
 //! Invariant: a [`BlockSums`] never allocates and never holds more than `CRC_BLOCKS_MAX` values.
 
@@ -45,8 +45,9 @@ const fn multiply_polynomials(a: u64, mut b: u64) -> u64 {
     product
 }
 
-/// Entry `[place][digit]` is `x^(8 · digit · 16^place)`. With this table, `shift_factor` needs one
-/// multiplication per hexadecimal digit of the byte count.
+/// Entry `[place][digit]` is `x^(8 · digit · 16^place)`: the factor that shifts a CRC past `digit ·
+/// 16^place` bytes. With this table, `shift_factor` needs one multiplication per hexadecimal digit
+/// of its byte count.
 static SHIFT_FACTORS: [[u64; 16]; 16] = {
     let mut powers = [[1 << 63; 16]; 16];
     // `base` is `x^(8 · 16^place)`, which starts as x^8.
@@ -64,8 +65,8 @@ static SHIFT_FACTORS: [[u64; 16]; 16] = {
     powers
 };
 
-/// Returns `x^(8 · bytes)`, the factor that shifts a CRC past `bytes` further bytes. To combine two
-/// CRCs, the first is multiplied by the factor for the length of the second byte string.
+/// Returns `x^(8 · n)`, the factor that shifts a CRC past `n` further bytes. To combine two CRCs,
+/// the first is multiplied by the factor for the length of the second byte string.
 const fn shift_factor(bytes: u64) -> u64 {
     let mut factor = SHIFT_FACTORS[0][(bytes & 15) as usize];
     let mut place = 1;
@@ -79,8 +80,8 @@ const fn shift_factor(bytes: u64) -> u64 {
     factor
 }
 
-/// The product of each hexadecimal digit of a CRC with `shift_factor(CRC_BLOCK_BYTES)`, indexed by
-/// the digit's place and value.
+/// Lookup table for `shift_by_block`. Entry `[place][digit]` is `digit << (4 · place)` multiplied
+/// by `shift_factor(CRC_BLOCK_BYTES)`.
 static BLOCK_SHIFT_PRODUCTS: [[u64; 16]; 16] = {
     let factor = shift_factor(CRC_BLOCK_BYTES as u64);
     let mut products = [[0; 16]; 16];
@@ -117,10 +118,12 @@ pub fn block_sums(bytes: &[u8]) -> BlockSums {
     sums
 }
 
-/// Verifies `bytes`, the part of a payload that starts at block `first_block`, against `sums`, the
-/// block checksums of the whole payload. `bytes` must consist of whole blocks
+/// Verifies part of a payload against its block checksums. `bytes` is the part that starts at block
+/// index `first_block`, and `sums` holds the checksums of the whole payload.
+///
+/// `bytes` must consist of whole blocks
 /// ([`geometry::whole_blocks`](crate::geometry::whole_blocks)), because a partial block fails the
-/// check. Only the payload's last block may be shorter.
+/// check. Only the payload's last block may be shorter than `CRC_BLOCK_BYTES`.
 pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(), BadBlock> {
     for (position, block) in bytes.chunks(CRC_BLOCK_BYTES).enumerate() {
         let block_index = first_block.saturating_add(position);

@@ -1,7 +1,8 @@
-//! GF(2^8) with the polynomial 0x11d, its tables, and the parity matrix of the 10+4 code.
+//! GF(2^8) with the polynomial 0x11d, its tables, and the parity matrix of the 10+4 Reed-Solomon
+//! code.
 //!
 //! All tables are computed from the polynomial at compile time. The arithmetic here is not
-//! optimized, because bulk data is processed by the kernels.
+//! optimized, because the SIMD kernels process the bulk data.
 //!
 //! Invariant: [`PARITY_MATRIX`] is the matrix that `reed-solomon-erasure` and klauspost/reedsolomon
 //! use for 10+4. The matrix is part of the on-disk format, and a test compares it with that of

@@ -1,24 +1,24 @@
-//! Fuzz target for reconstruction with arbitrary losses, lengths and alignments. `cargo test` also
-//! runs it on the inputs in `fuzz/corpus`.
+//! Fuzz target for Reed-Solomon reconstruction with arbitrary losses, lengths and alignments.
+//! `cargo test` also runs it on the inputs in `fuzz/corpus`.
 //!
-//! The input selects the lost and the requested shards, the shard length, and the buffers'
-//! misalignment. Every codec that this machine supports must return the same shards, or the same
-//! error, as the reference codec. After an error, the output buffers must be unchanged. No codec
-//! may write outside its buffers.
+//! The fuzz input selects which shards are lost, which shards to rebuild, the shard length, and the
+//! misalignment of the buffers. Every codec that this machine supports must return the same shards,
+//! or the same error, as the reference codec (`reed-solomon-erasure`). After an error, the output
+//! buffers must be unchanged. No codec may write outside its buffers.
 
 use crate::{BlockSums, Codec, CodecError, all, block_sums, crc64, crc64_of_blocks, verify_blocks};
 
 /// Limit on the shard length, in multiples of `UNIT_BYTES`, so that a case takes only microseconds.
 const SHARD_UNITS_MAX: usize = 20;
 const UNIT_BYTES: usize = 64;
-/// Canary byte that fills output buffers and their surroundings.
+/// Fills the output buffers and the bytes around them, so that stray writes can be detected.
 const CANARY: u8 = 0xa5;
 /// Number of input bytes that select the test case. The remaining bytes seed the shards' contents.
 const HEADER_BYTES: usize = 12;
 
 struct Case {
     present_mask: u16,
-    /// Shard indices in request order; may be invalid.
+    /// Indices of the shards to rebuild, in the order passed to the codec. They may be invalid.
     requested_indices: Vec<usize>,
     shard_bytes: usize,
     /// The index of a shard that is longer than the others, and its number of extra bytes.
@@ -183,8 +183,8 @@ fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecErro
     Ok(parity)
 }
 
-/// Runs the case with one codec, and returns the rebuilt shards in request order. Inputs and
-/// outputs are placed in larger buffers, at the case's misalignments.
+/// Runs the case with one codec, and returns the rebuilt shards in the order requested. Each input
+/// and output lies inside a larger buffer, at the offset given by the case's misalignment.
 fn run_case(
     codec: &dyn Codec,
     case: &Case,

@@ -1,12 +1,12 @@
 //! Maps an object's bytes to positions in a stripe's data shards.
 //!
 //! This module only does arithmetic, and owns no buffers. Data shard `i` holds `shard_bytes`
-//! contiguous bytes of the stripe, starting at offset `i * shard_bytes`. The end of the stripe is
-//! padded with zeros. A byte range therefore touches as few shards as possible.
+//! contiguous bytes of the stripe, starting at offset `i * shard_bytes`. A byte range therefore
+//! touches as few shards as possible. The end of the stripe is padded with zeros.
 //!
-//! The alternative, interleaving the data across the shards in 64 KiB units, would improve the
-//! encoder's cache hit rate. However, it would spread a 1 MiB range over ten nodes. In
-//! measurements, reading an interleaved range took 1.5 times the CPU time.
+//! The alternative is to interleave the data across the shards in 64 KiB units. That would improve
+//! the encoder's cache hit rate, but it would spread a 1 MiB range over ten nodes. In measurements,
+//! reading an interleaved range took 1.5 times the CPU time of reading a contiguous one.
 //!
 //! Invariant: every returned range lies within its stripe or shard.
 
@@ -49,8 +49,8 @@ impl StripeGeometry {
             })
     }
 
-    /// Returns the range of the stripe's data that is stored in the data shard with index `shard`.
-    /// The range is empty if that shard is all padding.
+    /// Returns the range of the stripe's data that one data shard stores. The range is empty if
+    /// that shard is all padding.
     #[must_use]
     pub const fn shard_data(&self, shard: usize) -> Range<usize> {
         let start = shard.saturating_mul(self.shard_bytes);
@@ -96,8 +96,8 @@ pub struct ShardRange {
     pub within: Range<usize>,
 }
 
-/// Expands `range`, a byte range within a shard's payload, to CRC block boundaries. The result ends
-/// at `shard_bytes` at most, because the payload's last block may be partial.
+/// Expands `range`, a byte range within a shard's payload, to CRC block boundaries. The result
+/// never extends past `shard_bytes`, because the payload's last block may be partial.
 #[must_use]
 pub fn whole_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usize> {
     let end = range.end.min(shard_bytes);

@@ -96,7 +96,7 @@ impl Md5 {
     }
 
     /// Appends bytes to the buffered partial block, if there is one, and hashes that block once it
-    /// is full. Returns the unconsumed bytes. If the result is not empty, no partial block remains
+    /// is full. Returns the unconsumed bytes. If any bytes are unconsumed, no partial block remains
     /// buffered.
     fn fill_partial_block<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
         let buffered_len = self.partial_block_len();
@@ -135,7 +135,8 @@ impl fmt::Debug for Md5 {
     }
 }
 
-/// Hashes several streams in parallel, one per SIMD lane.
+/// Hashes several streams in parallel, one per SIMD lane. It wraps a *kernel*: the MD5
+/// implementation for one instruction set.
 #[derive(Debug)]
 pub struct Md5Lanes {
     kernel: Box<dyn Kernel>,
@@ -224,9 +225,9 @@ impl Md5Lanes {
         }
     }
 
-    /// Selects up to one stream per lane, and hashes the same number of blocks from each. That
-    /// number is limited by the shortest selected input. Returns false if no stream has a whole
-    /// block left.
+    /// Selects up to one stream per lane, and hashes the same number of blocks from each. The
+    /// selected stream with the least input determines that number. Returns false if no stream has
+    /// a whole block left.
     fn advance_streams(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
         let whole_block_bytes = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let has_whole_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;

@@ -1,11 +1,11 @@
 //! Computes the coefficients with which lost shards are reconstructed.
 //!
 //! Only lost *data* shards need a matrix inversion, and that matrix is at most 4×4. The inversion
-//! takes well under a microsecond. Plans are therefore not cached: locking a shared cache of the
-//! 1,471 loss patterns would take longer.
+//! takes well under a microsecond. Plans are therefore not cached: locking a shared cache would
+//! take longer, although there are only 1,471 loss patterns.
 //!
-//! Invariant: a plan exists whenever at least 10 shards are present (the code is MDS). All loss
-//! patterns are tested.
+//! Invariant: a plan exists whenever at least 10 shards are present, because the code is maximum
+//! distance separable (MDS). All loss patterns are tested.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
@@ -87,9 +87,9 @@ impl Plan {
         let filler = present_shards[self.sources[0]].unwrap_or_default();
         let mut stored_parity: [&[u8]; PARITY_SHARDS] =
             std::array::from_fn(|row| present_shards[DATA_SHARDS + row].unwrap_or(filler));
-        // A requested parity shard must use the filler of its output, `stored_parity[position]`.
-        // That entry may itself be replaced later in the same pass, so repeat the pass until no
-        // entry can change.
+        // For a requested parity shard, the `stored_parity` entry must be the filler of that
+        // shard's output, `stored_parity[position]`. But `stored_parity[position]` may itself be
+        // replaced later in the same pass, so repeat the pass until no entry can change.
         for _ in 0..PARITY_SHARDS {
             for (position, shard_index) in requested_indices.iter().enumerate() {
                 if let Some(row) = shard_index.checked_sub(DATA_SHARDS) {
@@ -268,8 +268,9 @@ fn collect_up_to_four(indexes: impl Iterator<Item = usize>) -> ([usize; PARITY_S
 }
 
 /// Returns the syndrome coefficients that reconstruct shard `shard_index`. A lost data shard equals
-/// its row of `inverse` times the syndromes. A lost parity shard is the sum of two contributions:
-/// that of the surviving data, which is its own syndrome, and that of the reconstructed data.
+/// its row of `inverse` times the syndromes. A lost parity shard is the sum of two parts. The part
+/// from the surviving data is that parity shard's own syndrome. The other part comes from the
+/// reconstructed data.
 fn syndrome_coefficients(
     shard_index: usize,
     lost_data: &[usize],

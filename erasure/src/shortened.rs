@@ -34,9 +34,10 @@ pub fn encode_shortened(
 }
 
 /// Like [`Codec::reconstruct`], for a stripe of any shape. A stripe with k data shards can be
-/// reconstructed from any k of its stored shards. The parity shards keep the indexes 10 to 13, and
-/// the entries of `present` for omitted shards are ignored. [`CodecError::TooFewShards`] counts the
-/// omitted shards as present.
+/// reconstructed from any k of its stored shards.
+///
+/// The parity shards keep the indices 10 to 13. The entries of `present` for omitted data shards
+/// are ignored, and [`CodecError::TooFewShards`] counts those shards as present.
 pub fn reconstruct_shortened(
     codec: &dyn Codec,
     shape: Shape,

@@ -100,7 +100,8 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
     let mut pattern_count = 0;
     for shape in Shape::all() {
         let is_stored = |shard: usize| !(shape.data_shards()..10).contains(&shard);
-        // The omitted shards keep their random bytes, to check that those bytes are ignored.
+        // A shortened stripe omits some data shards. Here those shards keep their random bytes, to
+        // check that the codec ignores them.
         let mut stripe = random_stripe(SHARD_BYTES, shape.data_shards() as u64);
         let mut expected = stripe.clone();
         expected[shape.data_shards()..10]
@@ -263,7 +264,7 @@ fn verified_reconstruction_handles_all_loss_patterns() {
     }
 }
 
-/// A corrupt shard that the codec reads is reported with the corrupt block, and a retry without
+/// If the codec reads a corrupt shard, it reports that shard and the corrupt block. A retry without
 /// that shard succeeds.
 #[test]
 fn verified_reconstruction_reports_the_bad_shard() {

@@ -157,9 +157,9 @@ impl Backend for Gateway {
     ) -> Result<BatchLookup, ReadError> {
         let mut lookup = Gateway::look_up_many(self, authorizer, reads).await?;
         if self.import_for_request(authorizer)?.is_some() {
-            // The bucket is being imported, so a missing key may still be at the import's source.
-            // Report such keys as not looked up; the caller then reads each one separately, which
-            // also checks the source.
+            // The bucket is being imported from another store, so a missing key may still exist
+            // there. Report such keys as not looked up. The caller then reads each one separately,
+            // and that read also checks the other store.
             for object in &mut lookup.objects {
                 object.take_if(|result| matches!(result, Err(ReadError::NoSuchKey)));
             }

@@ -5,19 +5,14 @@
 //! Every GET first finds the object's current stripes by a linearizable read of the object's
 //! manifest. Entries are therefore never stale and need no invalidation.
 //!
-//! Large extents are cached in [`PagedExtent`]. A page's checksums are verified just before it is sent,
-//! so that the page is still in the CPU cache when it is copied.
+//! An extent (an object's byte range within one stripe) is cached in pages; see [`PagedExtent`]. A
+//! page's checksums are verified just before it is sent, so that the page is still in the CPU cache
+//! when it is copied.
 //!
 //! Two mechanisms make the cache scan-resistant: a range is admitted only on its second read
 //! ([`Doorkeeper`]), and entries with hits are evicted last (`quick_cache`). The cache uses
 //! ordinary rather than RDMA-registered memory, so that it never competes with requests for
 //! buffers. Cached data is copied once on its way to the client, as in any other read.
-//!
-//! Invariants:
-//!
-//! - The total size of all entries, including evicted entries that are still being sent, exceeds
-//!   the capacity by at most one entry per thread.
-//! - Data is served only if it matches the checksum computed on admission.
 //!
 //! Invariants:
 //!
@@ -41,14 +36,14 @@ use tenfour_types::{Digest, StripeId};
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// Approximate memory overhead of an entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// Capacity of each partition of the hash table, large enough for several entries. There are at
+/// Target capacity of each partition of the hash table, large enough for many pages. There are at
 /// most [`TABLE_PARTITIONS_MAX`] partitions.
 const BYTES_PER_TABLE_PARTITION: usize = 64 * PAGE_BYTES;
 const TABLE_PARTITIONS_MAX: usize = 64;
 /// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
 const IN_FLIGHT_RESERVE_DIVISOR: usize = 16;
-/// The [`Doorkeeper`] remembers one recently read range for every this many bytes of cache
-/// capacity, but at least [`DOORKEEPER_ENTRIES_MIN`] ranges.
+/// Sizes the [`Doorkeeper`]: it remembers `capacity / BYTES_PER_DOORKEEPER_ENTRY` ranges, but at
+/// least [`DOORKEEPER_ENTRIES_MIN`].
 const BYTES_PER_DOORKEEPER_ENTRY: usize = 64 << 10;
 const DOORKEEPER_ENTRIES_MIN: usize = 1 << 16;
 
@@ -75,8 +70,8 @@ pub(crate) struct PagedExtent {
 }
 
 impl PagedExtent {
-    /// Splits `range`, given as offsets in the stripe, at the page boundaries. For each page that
-    /// it overlaps, yields the whole page and the overlap.
+    /// Splits `range`, given as offsets in the stripe, at page boundaries. For each page that
+    /// `range` touches, yields the whole page and the part of `range` within it.
     fn split(self, range: Range<usize>) -> impl Iterator<Item = (StripeRange, StripeRange)> {
         let to_key = move |start: usize, end: usize| StripeRange {
             start: start as u32,
@@ -98,8 +93,9 @@ pub(crate) struct Cache {
     table: Option<Table<StripeRange, Entry, ByteWeighter, RangeHasher>>,
     doorkeeper: Doorkeeper,
     counters: Arc<Counters>,
-    /// Size of all live entries, including evicted ones that are still being sent. Exceeds
-    /// `capacity_bytes` only briefly, while an admission is being rejected.
+    /// Size of all live entries, including evicted ones that are still being sent. May briefly
+    /// exceed `capacity_bytes`, because a new entry is charged before the capacity check rejects
+    /// it.
     used_bytes: Arc<AtomicU64>,
     capacity_bytes: u64,
 }
@@ -175,8 +171,8 @@ impl Cache {
             .position(|(page, part)| table.contains_key(&page) || table.contains_key(&part))
     }
 
-    /// Calls `offer` for the part of `range` in each page. The data of `range` is the concatenation
-    /// of `chunks`.
+    /// Offers freshly read data for caching, one page at a time. `chunks`, concatenated, hold the
+    /// bytes of `range`.
     pub(crate) fn offer_pages(&self, pages: PagedExtent, range: Range<usize>, chunks: &[Bytes]) {
         if self.table.is_none() {
             return;
@@ -230,9 +226,8 @@ impl Cache {
         None
     }
 
-    /// Counts a cache miss, and caches the data of `range` (the concatenation of `slices`), which
-    /// has just been read and verified. The data is admitted only if the same range was also read
-    /// recently.
+    /// Counts a cache miss, and caches `range` if it was also read recently. `slices`,
+    /// concatenated, hold the bytes of `range`, which the caller has just read and verified.
     fn offer(&self, range: StripeRange, slices: &[impl AsRef<[u8]>]) {
         let Some(table) = &self.table else { return };
         increment(&self.counters.cache_misses);
@@ -321,10 +316,12 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// An admission filter: a hash table of recently read ranges. Each slot remembers two ranges, so a
-/// range is forgotten once two others have hashed to its slot, which typically takes tens of
-/// thousands of reads. With only one range per slot, two colliding ranges that are read
-/// alternately, as in every training epoch over a data set, would never be admitted.
+/// An admission filter: a hash table of recently read ranges.
+///
+/// Each slot remembers two ranges. A range is forgotten once two others have hashed to its slot,
+/// which typically takes tens of thousands of reads. One range per slot would not be enough: two
+/// colliding ranges that are read alternately would keep replacing each other, and never be
+/// admitted. Repeated passes over a training data set read in that pattern.
 struct Doorkeeper {
     hasher: RangeHasher,
     /// Each slot holds the 32-bit hash tags of two ranges.

@@ -1,15 +1,17 @@
 //! Sends commands and queries to a metadata group. A request takes effect only if it was authorized
-//! against a configuration (buckets and users) at least as new as the group's; otherwise it is
+//! against a configuration (buckets and users) at least as new as the group's. Otherwise it is
 //! authorized again.
 //!
 //! Once sent, a command runs in its own task, so its outcome is processed even if the client
-//! disconnects. Each command and stripe that is in flight under the gateway's lease has a ticket, a
-//! handle that records its outcome.
+//! disconnects.
+//!
+//! The gateway allocates command and stripe ids from a lease that it holds from the metadata
+//! service. Each command or stripe in flight has a ticket, a handle that records its outcome. The
+//! lease's watermark is the id below which all commands are decided.
 //!
 //! Invariant: a ticket is marked as decided only after the reply has arrived. If a command's
 //! outcome is unknown, its ticket stays open until `PendingCommand::resolve_outcome` has determined
-//! the result. Until then, the lease's watermark (the id below which all commands are decided)
-//! cannot advance past the command.
+//! the result. Until then, the watermark cannot advance past the command.
 
 use crate::failpoints;
 use crate::gateway::Gateway;
@@ -32,8 +34,8 @@ use tenfour_types::{
 use thiserror::Error;
 use tokio::time::sleep;
 
-/// Maximum number of attempts of a command or query. A retry happens only if buckets or users
-/// changed concurrently, or other writers used up a bucket's quota.
+/// Maximum number of attempts of a command or query. It is retried only if buckets or users changed
+/// concurrently, if other writers used up a bucket's quota, or after its key was imported.
 const ATTEMPTS_MAX: usize = 8;
 /// Delay before the [`failpoints::COMMITTING`] failpoint fires, so that the commit can reach the
 /// metadata service.
@@ -138,8 +140,9 @@ impl Gateway {
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
-        // In a bucket that is being imported from another store, a command may first need its key
-        // imported or tombstoned. This is the configuration version under which that was last done.
+        // In a bucket that is being imported from another store, the command's key may first have
+        // to be imported or tombstoned. Holds the configuration version under which that was last
+        // done.
         let mut import_prepared_at = None;
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
@@ -368,8 +371,8 @@ impl PendingCommand {
                 rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)),
             )) => {
                 self.ticket.mark_decided();
-                // Mark the stripe tickets here, because the caller may have been cancelled. If it
-                // does not retry, dropping the marked tickets abandons their stripes.
+                // Mark the stripe tickets here, because the caller may have been cancelled. If the
+                // caller does not retry, it drops the marked tickets, which abandons their stripes.
                 self.stripes
                     .iter_mut()
                     .for_each(StripeTicket::mark_commit_rejected);
@@ -405,7 +408,8 @@ impl PendingCommand {
             key,
             upload: UploadId(command_id),
         };
-        // Claim the highest configuration version, so that the no-op is never rejected as stale.
+        // Use the highest possible configuration version, so that the no-op is never rejected as
+        // stale.
         let envelope = Envelope {
             id: command_id,
             config: ConfigVersion(u64::MAX),

@@ -7,14 +7,14 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A stripe id has been allocated from the lease, but none of the body has been received.
+/// A stripe id has been allocated from the gateway's lease, but none of the body has been received.
 pub const LEASED: &str = "put.leased";
 /// A stripe's bytes are in memory.
 pub const RECEIVED: &str = "put.received";
 /// A stripe is encoded.
 pub const ENCODED: &str = "put.encoded";
-/// A stripe's disks are chosen, and it holds credits for receive buffers (staging slots) on their
-/// nodes.
+/// A stripe's disks are chosen, and a receive buffer (staging slot) is reserved for it on each
+/// disk's node.
 pub const CREDITED: &str = "put.credited";
 /// Reached before each of the 14 shards is sent. `put.sending:N` thus aborts after N - 1 shards
 /// were sent.

@@ -1,13 +1,16 @@
-//! The write fan-out: makes all shards of an encoded stripe durable (14, or fewer for a shortened
-//! stripe), or fails. It never succeeds with a shard missing.
+//! The write fan-out: makes all shards of an encoded stripe durable, or fails. It never succeeds
+//! with a shard missing. A stripe has 14 shards, or fewer if it is shortened (has fewer than 10
+//! data shards).
 //!
-//! A shard's home disk is the one that the cluster map assigns to it; any other disk is a
+//! A shard's home disk is the one that the cluster map assigns to it. Any other disk is a
 //! substitute. Its initial disk is the one that it is first sent to.
 //!
 //! All shards are sent together, once each destination node has a free staging slot (a receive
-//! buffer). If a shard is rejected, its node is lost, or its response is overdue, the shard is also
-//! written to a substitute disk. The first durable copy is recorded, and the other becomes garbage.
-//! A node with a newer cluster map rejects a shard whose home disk has changed; the fan-out then
+//! buffer, reserved by a `Credit`). If a shard is rejected, its node is lost, or its response is
+//! overdue, the shard is also written to a substitute disk. The first durable copy of the shard is
+//! recorded, and any other becomes garbage.
+//!
+//! A node with a newer cluster map rejects a shard whose home disk has changed. The fan-out then
 //! continues with that map. A [`DurableStripe`] can only be built from an acknowledgement of every
 //! shard.
 
@@ -38,8 +41,8 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Epoch, NodeId, Override, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long to keep waiting for a shard's initial disk, counted from the send, if the only durable
-/// copy is on a substitute that would leave the stripe on fewer nodes.
+/// How long to wait for a shard's initial disk, counted from the send, before settling for a
+/// substitute that leaves the stripe on fewer nodes.
 const INITIAL_DISK_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of disks tried for one shard before the write fails.
 const ATTEMPTS_MAX: usize = 8;
@@ -68,7 +71,7 @@ pub(crate) struct DurableStripe {
 }
 
 impl DurableStripe {
-    /// Returns `None` unless every shard of the stripe's shape was acknowledged.
+    /// Returns `None` unless every shard was acknowledged.
     fn new(
         stripe: &AddressedStripe,
         epoch: Epoch,
@@ -100,14 +103,14 @@ impl DurableStripe {
         self.transports
     }
 
-    /// Returns the stripe row to commit.
+    /// Returns the stripe's metadata row, which the caller must commit.
     pub(crate) fn into_row(self) -> StripeRow {
         self.row
     }
 }
 
-/// Writes a stripe to the nodes. `on_buffers_final` is called once the shard headers are written and the
-/// stripe's buffers no longer change, just before the shards are posted.
+/// Writes a stripe to the nodes. Calls `on_buffers_final` just before the shards are sent. By then
+/// the shard headers are written, and the stripe's buffers no longer change.
 pub(crate) async fn write_stripe_shards(
     shared: &Shared,
     encoded_stripe: EncodedStripe,
@@ -188,8 +191,8 @@ struct Attempt<'a> {
     started_at: Instant,
     /// Set once a response has arrived, or if posting failed.
     is_finished: bool,
-    /// A retry or hedge sends a copy of the shard, with its own header. This keeps the copy's
-    /// buffer until the attempt finishes.
+    /// A retry or hedge sends a copy of the shard, because it needs a different header. Keeps that
+    /// copy's buffer alive until the attempt finishes.
     copy_buffer: Option<RecordBufferGuard<'a>>,
 }
 
@@ -198,8 +201,8 @@ struct Fanout<'a> {
     /// The cluster map that `placement` is based on. The stripe is committed with this map's epoch.
     map: Arc<ClusterMap>,
     placement: Placement,
-    /// The minimum failure tolerance at the time the placement was chosen. It caps the tolerance
-    /// that later checks of this write require.
+    /// The failure tolerance that was required when the placement was chosen. Later checks of this
+    /// write never require more.
     min_tolerance: Tolerance,
     stripe: &'a AddressedStripe,
     inbox: Arc<Inbox<StoreResponse>>,
@@ -221,17 +224,17 @@ struct Fanout<'a> {
     transports: Transports,
 }
 
-/// A shard, the disk chosen for it, and the staging slot and copy buffer needed to send it. The
-/// last element is `None` if either could not be acquired in time.
+/// A shard and the disk chosen for it, with the staging slot and the buffer needed to send a copy
+/// of the shard. The last element is `None` if either could not be acquired in time.
 type AcquireResult<'a> = (ShardIndex, DiskId, Option<(Credit, RecordBuffer<'a>)>);
 type AcquireFuture<'a> = Pin<Box<dyn Future<Output = AcquireResult<'a>> + Send + 'a>>;
 /// Resolves to a newer map, if there is one.
 type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
-    /// Sends the shards that have a staging slot (a [`Credit`]). A shard has none if its node has
-    /// fewer staging slots than shards to store. Such a shard is queued for its home disk, because
-    /// using a substitute could put two shards on one disk and lower the stripe's failure
+    /// Sends each shard that has a staging slot (a [`Credit`]). A shard has none if its node must
+    /// store more shards than it has slots. Such a shard is queued for its home disk. A substitute
+    /// is not used, because it could put two shards on one disk and lower the stripe's failure
     /// tolerance.
     fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
         for (index, credit) in self.stripe.shape().shards().zip(credits) {
@@ -403,10 +406,11 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Accepts the first durable copy of a shard. If the copy would leave the stripe on fewer
-    /// nodes, and the shard's initial disk may still respond, the copy is only kept as a standby
-    /// for up to [`INITIAL_DISK_GRACE_PERIOD`]. The reason is that a stripe with two shards on one
-    /// node survives fewer node losses.
+    /// Accepts the first durable copy of a shard.
+    ///
+    /// A stripe with two shards on one node survives fewer node losses. A copy that would cause
+    /// this is therefore only kept as a standby while the shard's initial disk may still respond,
+    /// for up to [`INITIAL_DISK_GRACE_PERIOD`].
     fn record_durable_copy(&mut self, index: ShardIndex, disk: DiskId, ack: StoreAck) {
         let is_standby = self.reduces_spread(index, disk) && self.is_initial_disk_pending(index);
         let copies = if is_standby {
@@ -555,7 +559,8 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Handles a `StaleEpoch` rejection: the shard's home disk has changed since map `epoch`.
+    /// Handles a `StaleEpoch` rejection: the shard's home disk has changed since the cluster map
+    /// with this `epoch`.
     fn handle_stale_map(&mut self, index: ShardIndex, epoch: Epoch) {
         increment(&self.shared.counters.stale_map_rejections);
         if self.map.epoch == epoch {

@@ -62,8 +62,8 @@ pub struct GatewayConfig {
     pub metadata_peers: Vec<HostPort>,
     /// Timeout of a metadata request. Default 10 s.
     pub metadata_timeout: Duration,
-    /// Transport for shard traffic. The default, `auto`, tries the endpoints that a node advertises
-    /// in order, and uses the first that accepts a connection.
+    /// The fabric, that is, the transport for shard traffic. The default, `auto`, tries the
+    /// endpoints that a node advertises in order, and uses the first that accepts a connection.
     pub fabric: Fabric,
     /// Interval between attempts to move a node's connection to a faster transport. Default 15 s.
     pub fabric_upgrade_interval: Duration,
@@ -86,10 +86,9 @@ pub struct GatewayConfig {
     pub write_timeout: Duration,
     /// Timeout for reading a stripe. Default 20 s.
     pub read_timeout: Duration,
-    /// Interval at which a long read replaces its read ticket, which protects the data from garbage
-    /// collection, with a new one. An old ticket would also delay the collection of unrelated data
-    /// deleted since it was taken. Renewal continues while the object version is current. Default 1
-    /// min.
+    /// Interval at which a long read replaces its read ticket. A ticket protects the data from
+    /// garbage collection, but also delays the collection of all other data deleted since it was
+    /// taken. Renewal continues as long as the object version is current. Default 1 min.
     pub read_renewal_interval: Duration,
     /// How long a read may continue after its object was replaced or deleted. Default 6 h.
     pub replaced_read_timeout: Duration,
@@ -102,8 +101,8 @@ pub struct GatewayConfig {
     /// Limits for direct reads, in which nodes write the data straight into a client's memory.
     /// Direct reads work only if the nodes listen for client connections.
     pub direct_reads: DirectReadSettings,
-    /// How long a request waits for memory before it is rejected. Default 15 s, so that a request
-    /// outlasts an unresponsive fabric peer that holds a buffer.
+    /// How long a request waits for memory before it is rejected. Default 15 s, which is longer
+    /// than an unresponsive fabric peer can hold a buffer.
     pub memory_timeout: Duration,
     /// Event notification targets. None by default.
     pub events: EventsConfig,
@@ -232,7 +231,8 @@ impl Gateway {
         let counters = Arc::<Counters>::default();
         let etag_factory = EtagFactory::start(config.etag, counters.clone())
             .map_err(StartError::HashingThreads)?;
-        // Acquire the lease last of all fallible steps, since an error return would leave it open.
+        // Acquiring the lease must be the last step that can fail, because a later error would
+        // leave the lease open.
         let lease = metadata.acquire_lease(&config.name).await?;
         let memory = Memory::new(domain.pool().clone(), config.memory_timeout.scaled());
         let nodes = Nodes::start(
@@ -244,8 +244,8 @@ impl Gateway {
                     config.min_hedge_delay.scaled(),
                     config.max_hedge_delay.scaled(),
                 ),
-                // Wait longer for a delivery (a node's direct write to a client) than for other
-                // requests, because giving up on a delivery closes the client's connection to that
+                // A delivery is a node's direct write into a client's memory. Wait longer for it
+                // than for other requests, because giving up closes the client's connection to that
                 // node.
                 delivery_latency: LatencyTracker::new(
                     4 * config.min_hedge_delay.scaled(),
@@ -306,8 +306,8 @@ impl Gateway {
     }
 
     /// Returns the gateway's lease, from which command and stripe ids are allocated. If the cluster
-    /// has revoked the lease, a new one is acquired in the background; reads that started under the
-    /// old lease then no longer protect their data from garbage collection.
+    /// has revoked the lease, a new one is acquired in the background. Reads that started under the
+    /// old lease are then no longer protected from garbage collection.
     pub fn lease(&self) -> Arc<Lease> {
         self.shared.lease()
     }

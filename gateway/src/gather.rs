@@ -1,12 +1,14 @@
 //! Reads a byte range of one stripe, fetching from as few nodes as possible. One such read is
 //! called a gather.
 //!
-//! Nodes write whole CRC blocks into a grant, which is a gateway buffer that they may write to
-//! remotely. The data is not inspected until the grant is sealed (revoked). It is returned only if
-//! the blocks match the shard's checksum table, and that table matches the digest in the stripe's
-//! metadata row. A missing, damaged or overdue shard is reconstructed from ten others, of which
-//! only the required blocks are fetched. The shards that a shortened stripe omits are known to be
-//! zeros, and count toward the ten.
+//! A node writes whole CRC blocks into a grant, a gateway buffer that it may write to remotely. The
+//! data is not inspected until the grant is sealed (revoked). It is returned only if the blocks
+//! match the shard's checksum table, and that table matches the digest in the stripe's metadata
+//! row.
+//!
+//! A missing, damaged or overdue shard is reconstructed from ten others. Only the required blocks
+//! of those shards are fetched. A stripe with fewer than ten data shards treats the omitted ones as
+//! zeros, which count toward the ten.
 
 mod holders;
 mod many;
@@ -71,8 +73,8 @@ pub(crate) struct Gather {
     fetches: Vec<Fetch>,
     inbox: Arc<Inbox<FetchResponse>>,
     retry_state: RetryState,
-    /// The read timeout starts when the caller first waits for the result, since a gather that was
-    /// started for read-ahead may be idle for arbitrarily long before that. `None` until then.
+    /// `None` until the caller first waits for the result. The timeout starts only then, because a
+    /// gather started for read-ahead may sit idle for arbitrarily long.
     deadline: Option<Instant>,
 }
 
@@ -104,9 +106,8 @@ struct Fetch {
 }
 
 impl Fetch {
-    /// Returns whether this fetch is outstanding. Comparing the fetch's range with the shard's
-    /// in-flight range is not enough, because an earlier, completed fetch may have requested the
-    /// same blocks from another disk.
+    /// Returns whether this fetch is outstanding. Matching the shard's `in_flight_range` is not
+    /// enough, because a completed fetch may have requested the same blocks from another disk.
     fn is_in_flight(&self, shard: &ShardState) -> bool {
         !self.is_completed && shard.in_flight_range.as_ref() == Some(&self.range)
     }

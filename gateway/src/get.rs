@@ -46,12 +46,12 @@ use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
 
-/// Size of the chunks in which data is copied for a client. Normally the client is lent the pool's
-/// own buffers, without a copy. Data is copied if too much of the pool is already lent, or if no
-/// more than this many bytes of the read remain.
+/// Size of the chunks in which data is copied for a client. Normally no copy is made: the client is
+/// lent buffers of the memory pool. Data is copied if too much of the pool is already lent, or if
+/// at most this many bytes of the read remain.
 ///
-/// This is also the size of a reader's first step (one read from the nodes) after its buffered data
-/// was evicted. Each further step doubles in size.
+/// After a reader's buffered data was evicted, this is also the size of its first step (one read
+/// from the nodes). Each further step doubles in size.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of stripes that are read ahead of the one being sent.
 const PREFETCHES_MAX: usize = 3;
@@ -82,8 +82,8 @@ impl Gateway {
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
         // 1. Look up the manifest and its stripe rows with one linearizable read at the leader of
         //    the key's metadata group. Authorize against a configuration (buckets and users) at
-        //    least as new as that group's. The version stays readable while the read ticket is
-        //    held, even if the object is overwritten.
+        //    least as new as that group's. The lookup returns a read ticket, which keeps the
+        //    version readable even if the object is overwritten.
         let used_versioned_query = AtomicBool::new(false);
         let build_query = |bucket: &AuthorizedBucket| {
             let group = self.metadata().group_of(bucket.id, key);
@@ -243,7 +243,7 @@ pub struct ObjectReader {
     gateway: Gateway,
     object: ObjectVersion,
     /// The segments (locations of the data in stripes) that have been looked up so far, starting at
-    /// `position`.
+    /// `fetch_offset`.
     segments: VecDeque<Segment>,
     /// Set if the read ticket was renewed after `segments` was looked up. The data may have moved,
     /// and the new ticket protects only its new location.
@@ -263,8 +263,8 @@ pub struct ObjectReader {
     buffer: ReadBuffer,
     /// When the currently buffered data became ready for the client.
     buffer_ready_at: Instant,
-    /// While the client consumes delivered data, the read buffer is parked here, so that other
-    /// requests can evict it.
+    /// Holds `buffer` while the client consumes delivered data. Other requests may evict a parked
+    /// buffer to reclaim its memory.
     parked_buffer: Option<ReadaheadHandle<ReadBuffer>>,
     version_pin: VersionPin,
     /// Set for a direct read, in which nodes write the data into the client's memory.
@@ -319,8 +319,8 @@ impl BodyStream for ObjectReader {
 }
 
 impl ObjectReader {
-    /// Takes back the parked buffer. If the buffer was evicted, its data is gathered again in small
-    /// steps, which grow while the client keeps up. Gathering whole stripes would waste most of a
+    /// Takes back the parked buffer. If the buffer was evicted, its data is fetched again in small
+    /// steps, which grow while the client keeps up. Fetching whole stripes would waste most of a
     /// stripe each time a slow client's buffer is evicted.
     fn unpark_buffer(&mut self) {
         if let Some(handle) = self.parked_buffer.take() {
@@ -333,15 +333,15 @@ impl ObjectReader {
             }
         }
         if self.max_step_bytes < STRIPE_DATA_BYTES_MAX {
-            // Look the segments up again: a small object may have been repacked since the last
-            // lookup, and a renewed ticket protects only its new location.
+            // Look the segments up again. A small object may have been moved to another stripe
+            // since the last lookup, and a renewed read ticket protects only its new location.
             self.segments.clear();
         }
     }
 
-    /// Returns the next data for the client: `bytes` itself if its pool memory can be lent, or else
-    /// a copy of its first part, with the rest put back into the buffer. Lending is limited because
-    /// the client may hold the result for a long time.
+    /// Returns the next data for the client. If possible, lends `bytes` itself, which is pool
+    /// memory. Otherwise returns a copy of its first part, and puts the rest back into the buffer.
+    /// Lending is limited because the client may hold the result for a long time.
     fn lend_or_copy(&mut self, mut bytes: Bytes) -> Bytes {
         let ready_chunks = &mut self.buffer.ready_chunks;
         let is_last_step = self.fetch_offset == self.end && self.buffer.prefetches.is_empty();
@@ -451,7 +451,7 @@ impl ObjectReader {
         }
     }
 
-    /// Buffers the rest of the page at `position` from the cache. Returns false on a miss.
+    /// Buffers the rest of the page at `fetch_offset` from the cache. Returns false on a miss.
     fn buffer_cached_page(&mut self, segment: &Segment) -> bool {
         let step = self.next_step(segment, self.bytes_to_end_of_pages(segment, 1));
         let cache = &self.gateway.shared.cache;
@@ -465,14 +465,14 @@ impl ObjectReader {
         true
     }
 
-    /// Moves `position` past a step, and doubles the size limit of the next step.
+    /// Moves `fetch_offset` past a step, and doubles the size limit of the next step.
     fn advance_past(&mut self, step: &ReadStep) {
         self.fetch_offset += step.plaintext_bytes as u64;
         self.max_step_bytes = (self.max_step_bytes * 2).min(STRIPE_DATA_BYTES_MAX);
     }
 
-    /// Returns the number of object bytes from `position` to the end of `page_count` cache pages,
-    /// counting the page that contains `position`.
+    /// Returns the number of object bytes from `fetch_offset` to the end of `page_count` cache
+    /// pages, counting the page that contains `fetch_offset`.
     fn bytes_to_end_of_pages(&self, segment: &Segment, page_count: usize) -> usize {
         let page_bytes = match self.key_state {
             KeyState::Unencrypted => PAGE_BYTES,
@@ -501,7 +501,7 @@ impl ObjectReader {
         }
     }
 
-    /// Plans a read of about `max_bytes` within `segment`, which must contain `position`.
+    /// Plans a read of about `max_bytes` within `segment`, which must contain `fetch_offset`.
     fn next_step(&self, segment: &Segment, max_bytes: usize) -> ReadStep {
         let (extent, offset_in_segment) =
             (segment.extent, self.fetch_offset - segment.object_offset);
@@ -595,9 +595,9 @@ impl ObjectReader {
         Ok(())
     }
 
-    /// Starts gathering the next step's data, stopping short of the next cached page. With
-    /// `may_wait`, always starts, waiting for memory and shards if necessary. Without it, returns
-    /// false if the data at `position` is cached or the gather cannot start now.
+    /// Starts fetching the next step's data, stopping short of the next cached page. If `may_wait`
+    /// is true, always starts, and waits for memory and shards if necessary. Otherwise returns
+    /// false if the data at `fetch_offset` is cached, or if the fetch cannot start now.
     async fn start_fetch(&mut self, segment: &Segment, may_wait: bool) -> Result<bool, ReadError> {
         let Gateway {
             shared,
@@ -634,7 +634,7 @@ impl ObjectReader {
         Ok(true)
     }
 
-    /// Returns the segment that contains `position`, querying the metadata service for more
+    /// Returns the segment that contains `fetch_offset`, querying the metadata service for more
     /// segments if needed.
     async fn current_segment(&mut self) -> Result<Segment, ReadError> {
         self.are_segments_stale |= self.version_pin.take_renewed();
@@ -671,7 +671,8 @@ impl ObjectReader {
         ))
     }
 
-    /// Looks up the segments from `position` on. Returns `None` if the version no longer exists.
+    /// Looks up the segments from `fetch_offset` on. Returns `None` if the version no longer
+    /// exists.
     async fn query_segments(&mut self) -> Result<Option<VecDeque<Segment>>, ReadError> {
         let range = (self.fetch_offset, self.end);
         if let Some(segments) = self.version_pin.cached_segments(range) {

@@ -1,6 +1,6 @@
-//! Connects the data path to bucket imports from other stores ([`tenfour_remote::import`]). For a
-//! bucket without an import, the only cost is one settings lookup per listing, conditional change
-//! or read of a missing key. Reads of existing keys cost nothing extra.
+//! Connects the data path to bucket imports from other stores ([`tenfour_remote::import`]). If a
+//! bucket has no import, each listing, conditional write and read of a missing key costs one extra
+//! settings lookup. Reads of existing keys cost nothing extra.
 
 use crate::gateway::Gateway;
 use std::sync::Arc;
@@ -36,8 +36,8 @@ impl Gateway {
     }
 
     /// Returns the import of a request's bucket, according to the cached configuration. Call it
-    /// only after the request's metadata lookup (which found no such key), because that lookup
-    /// brings the cached configuration up to date.
+    /// only after the request's metadata lookup has found no such key, because that lookup brings
+    /// the cached configuration up to date.
     pub(crate) fn import_for_request(
         &self,
         authorizer: &dyn Authorize,

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 const BUCKET_COUNT: usize = 96;
-/// Number of samples after which all buckets are halved.
+/// Number of samples after which the counts of all histogram buckets are halved.
 const SAMPLES_PER_DECAY: u32 = 1024;
 /// Number of samples after which the delay is recomputed.
 const SAMPLES_PER_RECOMPUTE: u32 = 32;

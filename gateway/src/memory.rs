@@ -6,13 +6,13 @@
 //! such as read-ahead, never wait, and take only memory that is free ([`Memory::try_take`]).
 //!
 //! A reader's buffered data is evicted if its client pauses and other requests need the memory
-//! ([`ReadaheadPool`]). Pool memory that is handed to client connections without a copy ("lent") is
-//! bounded ([`Memory::lend`]).
+//! ([`ReadaheadPool`]). Pool memory can be *lent*: handed to a client connection without being
+//! copied. The total lent is bounded ([`Memory::lend`]).
 //!
-//! *Spares* are buffers reserved at startup, each for one record (a shard with its header). Sending
-//! a shard to another disk needs a copy with a new header, and so one more buffer. The request
-//! already holds a whole stripe and must not wait for the pool, so it copies the shard into a
-//! spare.
+//! *Spares* are buffers reserved at startup, each for one record (a shard with its header). To
+//! redirect a shard to another disk, a request needs one more buffer, for the shard with a new
+//! header. That request already holds a whole stripe and must not wait for the pool, so it copies
+//! the shard into a spare.
 
 pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
@@ -42,8 +42,8 @@ const SPARES_POOL_DIVISOR: usize = 8;
 const LENT_POOL_DIVISOR: usize = 4;
 /// Number of encrypted chunks (packages) decrypted per batch: one shard's worth. Smaller batches
 /// are used when client connections hold too much memory. Large batches save CPU, because each
-/// batch is one socket write that wakes the client. With batches a quarter of this size, a GET
-/// takes 20% more CPU.
+/// batch is one socket write that wakes the client. With batches a quarter of this size, a GET uses
+/// 20% more CPU.
 pub(crate) const DECRYPT_BATCH_PACKAGES: usize = 16;
 /// Interval at which a waiting request tries to reclaim memory from slow clients.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,7 +57,8 @@ pub(crate) struct Memory {
     readahead_pool: Arc<ReadaheadPool>,
     lent_bytes: Arc<AtomicUsize>,
     spares: Mutex<Spares>,
-    /// Unregistered buffers, each for one package to be encrypted.
+    /// Buffers in ordinary (not RDMA-registered) memory. Each holds the plaintext of one package
+    /// before encryption.
     pub(crate) encrypt_buffers: BufferPool,
     /// Buffers for [`DECRYPT_BATCH_PACKAGES`] decrypted packages each.
     pub(crate) decrypt_buffers: BufferPool,
@@ -101,7 +102,7 @@ impl Memory {
         }
     }
 
-    /// Like `take_for_user`, for the gateway's own work and for work that serves several users.
+    /// Like `take_for_user`, but for the gateway's own work and for work that serves several users.
     pub(crate) async fn take(&self, lengths: &[usize]) -> Result<Vec<Buffer>, MemoryExhausted> {
         self.take_for_user(Flow::default(), lengths).await
     }
@@ -168,8 +169,8 @@ impl Memory {
             <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR
     }
 
-    /// Lends `bytes` to a client connection, and counts them as lent until the returned buffer is
-    /// dropped. Returns `None` if that would exceed the lending limit.
+    /// Lends `bytes` to a client connection, and counts its length as lent until the returned
+    /// buffer is dropped. Returns `None` if that would exceed the lending limit.
     pub(crate) fn lend(&self, bytes: &Bytes) -> Option<Bytes> {
         let previously_lent_bytes = self.lent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
         let lent_buffer = LentBytes {
@@ -198,7 +199,7 @@ impl Memory {
     }
 
     /// Returns whether more than half of the pool stays free if `bytes` are taken. A reader may
-    /// keep memory taken under this condition while it waits for more: all such memory totals less
+    /// keep memory taken under this condition while it waits for more. All such memory totals less
     /// than half of the pool, so it cannot block the request at the head of the queue.
     pub(crate) fn has_headroom_for(&self, bytes: usize) -> bool {
         self.pool.free_bytes().saturating_sub(bytes) > self.pool.capacity_bytes() / 2
@@ -271,8 +272,8 @@ impl<'a> RecordBuffer<'a> {
         self.buffer.as_deref_mut().unwrap_or_default()
     }
 
-    /// Makes the buffer read-only. Returns a guard that keeps the buffer allocated, and its first
-    /// `len` bytes. Returns `None` if it is shorter than `len`.
+    /// Makes the buffer read-only. Returns a guard that keeps the buffer allocated, and a slice of
+    /// the first `len` bytes. Returns `None` if the buffer is shorter than `len`.
     pub(crate) fn freeze(mut self, len: usize) -> Option<(RecordBufferGuard<'a>, Frozen)> {
         let frozen_buffer = self.buffer.take()?.freeze();
         let record = frozen_buffer.slice(0..len);
@@ -292,7 +293,7 @@ impl Drop for RecordBuffer<'_> {
     }
 }
 
-/// Holds a read-only record while fabric operations read it. A spare becomes free once this guard
+/// Holds a read-only record while network operations read it. A spare becomes free once this guard
 /// is dropped and the last operation has finished.
 pub(crate) struct RecordBufferGuard<'a> {
     owner: Option<&'a Memory>,

@@ -8,8 +8,8 @@
 //! written immediately.
 //!
 //! Only completely received and verified objects enter a stripe, so no client waits for another's
-//! upload. Each object is then committed by its own command, which includes the stripe's metadata
-//! row; the metadata service counts how many of the stripe's bytes belong to live objects.
+//! upload. Each object is then committed by its own metadata command, which includes the stripe's
+//! metadata row. The metadata service counts how many of the stripe's bytes belong to live objects.
 //!
 //! Invariant: while any object is pending, a task is scheduled to write it
 //! ([`is_write_scheduled`](PackerState::is_write_scheduled)).
@@ -111,7 +111,6 @@ struct PendingObject {
 pub(crate) struct PackHandle(oneshot::Receiver<Result<PackedObject, WriteError>>);
 
 impl PackHandle {
-    /// Waits until the object is durable.
     pub(crate) async fn wait(self) -> Result<PackedObject, WriteError> {
         let writer_exited_error = || {
             Err(WriteError::Unavailable(
@@ -197,7 +196,7 @@ impl Packer {
         handle
     }
 
-    /// Like `write_group`, for several objects that go into the same stripe.
+    /// Queues several small objects to be written in the same stripe of their metadata group.
     pub(crate) fn enqueue_together(
         self: &Arc<Self>,
         group: MetaGroupId,
@@ -286,10 +285,10 @@ fn count_objects(pending_by_group: &PendingByGroup) -> usize {
     pending_by_group.values().map(Vec::len).sum()
 }
 
-/// Returns whether objects of these lengths fill a stripe: there are `STRIPE_OBJECTS_MAX` of them,
-/// or each shard would be at least as large as the longest object (and as `TINY_BYTES_MAX`). An
-/// object then spans at most two shards, so a larger stripe would not make a GET read from
-/// noticeably fewer nodes.
+/// Returns whether objects of these lengths fill a stripe. They do if there are
+/// `STRIPE_OBJECTS_MAX` of them, or if each shard would be at least as large as both the longest
+/// object and `TINY_BYTES_MAX`. An object then spans at most two shards, so a larger stripe would
+/// not make a GET read from noticeably fewer nodes.
 pub(crate) fn fills_stripe(lengths: impl Iterator<Item = usize> + Clone) -> bool {
     let longest_bytes = lengths.clone().max().unwrap_or(0).max(TINY_BYTES_MAX);
     lengths.clone().sum::<usize>() >= DATA_SHARDS * longest_bytes
@@ -331,7 +330,8 @@ async fn write_batch((batch, pending_by_group): ReadyBatch) {
 
 impl Batch {
     async fn write_group(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
-        // The write is shared, so record it in the trace of only the first traced object, if any.
+        // Several requests share this write. Record it only in the trace of the first request that
+        // has one.
         let trace = objects
             .iter()
             .find_map(|pending_object| pending_object.trace.clone());

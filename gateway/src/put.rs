@@ -98,7 +98,7 @@ impl Gateway {
     }
 
     /// Steps 1 to 6: writes the data durably to stripes of a metadata group, without committing
-    /// them.
+    /// them. `flow` identifies the user, so that waits for memory are fair among users.
     pub(crate) async fn write_stripes(
         &self,
         group: MetaGroupId,
@@ -139,8 +139,9 @@ impl Gateway {
             let Some(geometry) = planner.next_stripe(&shared.memory) else {
                 break;
             };
-            // 1. Take a stripe id from the lease, and memory for one stripe. A crash leaves only an
-            //    unused id, which needs no cleanup other than ending the gateway's lease.
+            // 1. Allocate a stripe id under the gateway's metadata lease, and memory for one
+            //    stripe. A crash leaves only an unused id, which needs no cleanup other than ending
+            //    that lease.
             let ticket = lease.allocate_stripe(group);
             let stripe_id = ticket.id();
             let buffers = acquire_stripe_memory(

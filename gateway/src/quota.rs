@@ -25,8 +25,8 @@ use tokio::time::{Instant, timeout};
 
 /// How long a usage sample is reused while the write fits within the quota.
 const USAGE_TTL: Duration = Duration::from_secs(1);
-/// Minimum interval between samples, which applies when the last one shows the quota as used up. It
-/// is short because objects may have been deleted since.
+/// Minimum interval between usage samples while the last sample shows the quota as used up. The
+/// interval is short because objects may have been deleted since.
 const USAGE_TTL_WHEN_FULL: Duration = Duration::from_millis(50);
 const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -331,8 +331,8 @@ impl Gateway {
             .map_or(0, |part| part.size))
     }
 
-    /// Moves `extra_usage` of the bucket's quota from the other metadata groups to `group`. Called
-    /// after `group` rejected a commit for exceeding its share.
+    /// Increases a metadata group's share of the bucket's quota by `extra_usage`, at the expense of
+    /// the other groups. Called after `group` rejected a commit for exceeding its share.
     pub(crate) async fn rebalance_quota(
         &self,
         bucket: &AuthorizedBucket,
@@ -343,8 +343,8 @@ impl Gateway {
             QuotaScope::Bucket(bucket.id),
             Quota::from_settings(&bucket.settings),
         );
-        // Hold the bucket's sample lock, so that one request rebalances at a time. Its rebalancing
-        // may also free enough quota for the waiting requests.
+        // Lock the bucket's cached usage sample, so that one request rebalances at a time. One
+        // rebalancing may also free enough quota for the requests that wait for the lock.
         let sample_lock = self.shared.usage_cache.entry(scope.clone());
         let _guard = sample_lock.lock().await;
         match self
@@ -378,7 +378,6 @@ fn exceeds_limit(quota: Option<u64>, current_usage: u64, extra_usage: u64) -> bo
     extra_usage > 0 && quota.is_some_and(|quota| current_usage.saturating_add(extra_usage) > quota)
 }
 
-/// Returns whether `extra_usage` fits within the quota.
 fn fits(quota: Quota, current_usage: Usage, extra_usage: Usage) -> bool {
     !exceeds_limit(quota.bytes, current_usage.bytes, extra_usage.bytes)
         && !exceeds_limit(quota.objects, current_usage.objects, extra_usage.objects)

@@ -21,7 +21,8 @@ const RESULT_TTL: Duration = Duration::from_secs(1);
 /// stopped responding.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The draining flag, and the cached result of the last check.
+/// Whether the gateway is draining (shutting down), and the cached result of the last readiness
+/// check.
 #[derive(Default)]
 pub(crate) struct Readiness {
     is_draining: AtomicBool,

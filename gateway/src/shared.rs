@@ -1,5 +1,5 @@
-//! State shared by a gateway's pipelines: the metadata client and lease, node connections, memory,
-//! the cache and counters.
+//! State shared by a gateway's read and write paths: the metadata client, node connections, memory,
+//! the cache, counters, and the gateway's *lease* (its session with the metadata service).
 
 use crate::cache::Cache;
 use crate::etag::EtagFactory;
@@ -26,9 +26,9 @@ use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};
 /// Losing a second lease within this time suggests that another gateway has the same name.
 const REPEATED_LOSS_WINDOW: Duration = Duration::from_mins(5);
 
-/// Maximum number of concurrent metadata commits that pin or unpin an object version. A client that
-/// disconnects closes all its object handles at once, and the resulting commits must not flood the
-/// metadata service.
+/// Maximum number of concurrent metadata commits that pin an object version (keep its data for an
+/// open object handle) or unpin it. A client that disconnects closes all its object handles at
+/// once, and the resulting commits must not flood the metadata service.
 pub(crate) const PIN_COMMITS_MAX: usize = 32;
 
 pub(crate) struct Shared {
@@ -113,8 +113,8 @@ impl Shared {
         });
     }
 
-    /// Logs the loss of a lease. A single loss is caused by a long pause or an operator's command.
-    /// Repeated losses mean that another gateway has the same name.
+    /// Logs the loss of a lease. A single loss is caused by a long pause of the gateway, or by an
+    /// operator's command. Repeated losses suggest that another gateway has the same name.
     fn log_lost_lease(&self, lease: LeaseId) {
         let name = &self.name;
         let previous_loss = self

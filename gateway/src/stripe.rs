@@ -1,11 +1,14 @@
 //! The stages of a stripe being written: filled with object data, encoded in place, and given shard
-//! headers that name the destination disks.
+//! headers that name the destination disks. A shard's *record* is what a node receives: the header,
+//! a table of block checksums, and the payload.
 //!
 //! Each stage consumes the previous one, so data cannot change after it has been checksummed. Data
 //! is copied only once, from the upload's body into the stripe's memory. Each shard has its own
 //! buffer, held until its node has accepted the shard, so a hung node pins only its own shard of
-//! each stripe. A shortened stripe has fewer data shards and no buffers for the omitted ones, so a
-//! parity buffer's position can differ from its shard index.
+//! each stripe.
+//!
+//! A shortened stripe has fewer than ten data shards, and no buffers for the omitted ones. A parity
+//! buffer's position can therefore differ from its shard index.
 
 mod encoding;
 
@@ -29,7 +32,7 @@ const STAGGER_MIN_SHARD_BYTES: usize = 32 << 10;
 /// copying freshly encrypted data with that instruction takes twice as long as encrypting the data.
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
-/// Returns the offset of a shard's record (header, block table and payload) in its buffer.
+/// Returns the offset of a shard's record in its buffer.
 fn record_start(geometry: StripeGeometry, buffer_position: usize) -> usize {
     if geometry.shard_bytes < STAGGER_MIN_SHARD_BYTES {
         0
@@ -102,7 +105,8 @@ impl StripeBuilder {
         })
     }
 
-    /// Returns the unfilled rest of the current data shard; empty if the stripe is full.
+    /// Returns the unfilled part of the current data shard, or an empty slice if the stripe is
+    /// full.
     pub(crate) fn unfilled(&mut self) -> &mut [u8] {
         let shard = self.filled_bytes / self.geometry.shard_bytes;
         let data_range = self.geometry.shard_data(shard);
@@ -253,7 +257,7 @@ impl EncodedStripe {
             })
     }
 
-    /// Writes the shard headers for these disks and this map epoch.
+    /// Writes the shard headers, which name each shard's disk and the cluster map's `epoch`.
     pub(crate) fn write_headers(
         self,
         disks: &[DiskId; TOTAL_SHARDS],
@@ -309,7 +313,7 @@ impl AddressedStripe {
         payload_offset_bytes(self.geometry.shard_bytes) + self.geometry.shard_bytes
     }
 
-    /// Returns a shard's record: header, block table and payload.
+    /// Returns a shard's record, or `None` for a shard that a shortened stripe omits.
     pub(crate) fn record(&self, index: ShardIndex) -> Option<Frozen> {
         self.records.get(index.get())?.clone()
     }

@@ -23,8 +23,8 @@ pub(crate) struct UsageSample {
     pub(crate) measured_at: Instant,
     pub(crate) measured_usage: Usage,
     /// Usage of the writes admitted since the measurement. This is an upper bound, since those
-    /// writes may replace existing objects or fail. It may therefore trigger a new measurement, but
-    /// never causes a write to be rejected.
+    /// writes may replace existing objects or fail. The gateway therefore uses it only to decide
+    /// when to measure again, never to reject a write.
     pub(crate) admitted_usage: Usage,
 }
 

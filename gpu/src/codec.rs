@@ -1,18 +1,21 @@
-//! [`DeviceCodec`]: a [`Codec`] that runs on a GPU, with the CPU codec for verification and fallback.
+//! [`DeviceCodec`]: a [`Codec`] that runs on a GPU (the *device*), with the CPU codec for
+//! verification and fallback.
 //!
-//! A stripe is processed on the CPU instead if:
+//! Each stripe on the device occupies a *slot*, one of a few preallocated buffers. A stripe is
+//! processed on the CPU instead if:
 //!
 //! - the arguments are invalid (the CPU codec then returns the error);
-//! - the shards are too large, or no slot (preallocated buffer for one stripe) is free;
+//! - the shards are too large for a slot, or no slot is free;
 //! - the device has ever failed, hung or returned wrong data.
 //!
 //! Callers see only two differences from the CPU codec: a call blocks while it waits for the
 //! device, and it makes small allocations. Block CRCs are always computed on the CPU. The data
 //! shards' CRCs are computed while the device computes parity.
 //!
-//! Every byte that the device computes is verified. [`fold_shard`] reduces each source shard to a
-//! 64-byte fingerprint, called a *line*. Folding is linear, so encoding or reconstructing the
-//! source lines on the CPU must give the same result as folding the device's output shards.
+//! Every byte that the device computes is verified. [`fold_shard`] reduces (*folds*) a shard to a
+//! 64-byte fingerprint, called a *line*. The CPU runs the same encoding or reconstruction on the
+//! lines of the source shards. Folding is linear, so the result must equal the lines of the
+//! device's output shards.
 //!
 //! Invariant: device output reaches the caller's memory only after verification, and the calling
 //! thread does the copy. A device that keeps writing after it was disabled can therefore corrupt
@@ -60,7 +63,8 @@ impl<D: Device> DeviceCodec<D> {
         &self.cpu
     }
 
-    /// Whether the device can read these bytes without a staging copy.
+    /// Whether these bytes lie in host memory that is registered with the device. The device reads
+    /// such memory directly, without a copy into a staging buffer.
     pub(crate) fn is_registered(&self, bytes: &[u8]) -> bool {
         self.engine.registrations().find(bytes).is_some()
     }
@@ -95,10 +99,10 @@ impl<D: Device> DeviceCodec<D> {
         }))
     }
 
-    /// Waits for the device, checks that its output shards fold to `expected_lines`, and copies
-    /// them to `outputs`. Also fills `checksums`, if given. A mismatch disables the device. Returns
-    /// `false` if the device is disabled, in which case the caller must recompute the outputs on
-    /// the CPU.
+    /// Waits for the device, checks that its output shards fold to `expected_lines`, and copies the
+    /// shards to `outputs`. Also fills `checksums`, if given. A mismatch disables the device.
+    /// Returns `false` if the device is disabled, in which case the caller must recompute the
+    /// outputs on the CPU.
     fn wait_and_verify<'a>(
         &self,
         pending_job: &PendingJob<D::Slot>,

@@ -1,4 +1,5 @@
-//! Statistics on work done by the device and by the CPU. They are used only for reporting.
+//! Counts the stripes that were encoded or rebuilt on the GPU (the *device*) and on the CPU. The
+//! counts are used only for reporting.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,12 +10,12 @@ pub(crate) struct Counters {
     pub(crate) stripes: AtomicU64,
     /// Data bytes in the stripes that the device processed.
     pub(crate) bytes: AtomicU64,
-    /// Stripes that were selected for the device but ran on the CPU, because no slot was free or
-    /// the device was disabled.
+    /// Stripes that were meant for the device but ran on the CPU, because the device was disabled
+    /// or had no free stripe buffer.
     pub(crate) declined_stripes: AtomicU64,
     /// Stripes redone on the CPU after the device failed on them.
     pub(crate) cpu_fallbacks: AtomicU64,
-    /// Stripes that the selector sent straight to the CPU, without trying the device.
+    /// Stripes that were sent straight to the CPU, without trying the device.
     pub(crate) cpu_stripes: AtomicU64,
 }
 

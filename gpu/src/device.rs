@@ -1,9 +1,10 @@
-//! [`Device`]: an accelerator that processes batches of stripes. The production implementation uses
-//! CUDA. Tests use the same kernels compiled for the CPU, optionally with injected faults.
+//! [`Device`]: an accelerator that encodes and reconstructs batches of stripes. The production
+//! implementation uses CUDA. Tests use the same kernels compiled for the CPU, optionally with
+//! injected faults.
 //!
-//! Submitting a job hands its slot (the buffer for its stripe) to the device until the job
-//! completes. If the device hangs, it may still write to the slot later. The slot is then leaked,
-//! and the caller continues without it.
+//! A job is the work for one stripe, and its *slot* is the buffer that holds the stripe. The device
+//! owns the slot until the job completes. If the device hangs, it may still write to the slot
+//! later. The slot is then leaked, and the caller continues without it.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,7 +32,8 @@ pub(crate) trait Device: Sized + Debug + 'static {
     /// Allocates memory for one stripe with shards of up to `SHARD_BYTES_MAX`.
     fn allocate_slot(&mut self) -> Result<Self::Slot, DeviceError>;
 
-    /// Returns the host memory ranges that the device reads without a staging copy.
+    /// Returns the registered (pinned) ranges of host memory, which the device reads without a
+    /// staging copy.
     fn registrations(&self) -> Registrations;
 
     /// Starts running `jobs` (copy in, compute, copy out) and returns without waiting. `lane` must
@@ -69,7 +71,7 @@ pub(crate) enum InputLocation {
     Registered(RegisteredSlice),
 }
 
-/// Groups the jobs by their `Work` (kernel and coefficients), in order of first appearance.
+/// Groups the jobs that have the same kernel and coefficients, in order of first appearance.
 /// `slot_address` takes a job's index and slot, and returns the slot's start address.
 pub(crate) fn group_by_work<S>(
     jobs: &[Job<S>],
@@ -157,8 +159,8 @@ impl DeviceError {
     }
 }
 
-/// Runs `call`, and converts a panic into an error. The CUDA bindings panic if the driver lacks a
-/// symbol, and such a panic must not terminate the process.
+/// Calls the driver, and converts a panic into an error. The CUDA bindings panic if the driver
+/// lacks a symbol, and such a panic must not terminate the process.
 pub(crate) fn catch_driver_panic<T>(
     call: impl FnOnce() -> Result<T, DeviceError>,
 ) -> Result<T, DeviceError> {

@@ -1,6 +1,7 @@
-//! BLAKE3 of data in device memory. The device computes the chaining values of whole subtrees
-//! ([`SUBTREE_BYTES`]). The CPU hashes the last subtree and the upper levels of the tree, so only
-//! the last subtree's data has to be copied to the host.
+//! BLAKE3 of data in GPU (device) memory. BLAKE3 hashes its input as a binary tree. The device
+//! computes the chaining value (intermediate hash) of each subtree of [`SUBTREE_BYTES`]. The CPU
+//! hashes the last subtree and the upper levels of the tree, so only the last subtree's data has to
+//! be copied to the host.
 //!
 //! Invariant: the CPU always hashes the last subtree, even if that subtree is full. The device
 //! therefore never computes the root node, which BLAKE3 finalises differently.
@@ -20,8 +21,8 @@ pub(crate) fn subtree_count(bytes: usize) -> usize {
     bytes.saturating_sub(1) / SUBTREE_BYTES
 }
 
-/// Computes the digest. `hash_subtrees` covers all subtrees except the last, whose data is
-/// `last_subtree`.
+/// Computes the digest from the `chaining_values` of all subtrees except the last, and from the
+/// data of the last subtree.
 pub(crate) fn finish_digest(
     mut chaining_values: Vec<ChainingValue>,
     last_subtree: &[u8],

@@ -1,12 +1,15 @@
-//! The thread that drives a device: it launches queued jobs, polls for completion, and disables the
-//! device on failure.
+//! The thread that drives a GPU (the *device*): it launches queued jobs, polls for completion, and
+//! disables the device on failure.
 //!
-//! A batch consists of the jobs queued while all lanes (device streams) were busy. If a lane is
-//! idle, a job is launched immediately as a batch of one, so batching adds no latency at low load.
+//! A job encodes or rebuilds one stripe, in a preallocated buffer called a *slot*. Jobs run in
+//! batches, and each *lane* (CUDA stream) runs one batch at a time. A batch consists of the jobs
+//! that were queued while all lanes were busy. If a lane is idle, a job is launched immediately as
+//! a batch of one, so batching adds no latency at low load.
+//!
 //! Callers never call the driver themselves, so they can continue if the driver hangs.
 //!
-//! Invariant: once the device is disabled, callers receive no more slots (stripe buffers) or
-//! results, and no memory that the device may still write to is freed.
+//! Invariant: once the device is disabled, callers receive no more slots or results, and no memory
+//! that the device may still write to is freed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -241,8 +244,8 @@ impl<S> Shared<S> {
         }
     }
 
-    /// Disables the device, unless it is already disabled. Records `reason`, wakes the callers of
-    /// queued jobs, and leaks the queued and the free slots.
+    /// Disables the device, unless it is already disabled. Records `reason` and wakes the callers
+    /// of queued jobs. Leaks the slots of those jobs, and the free slots.
     fn disable(&self, reason: DeviceError) {
         let mut state = self.state.lock();
         if state.failure.is_some() {

@@ -1,5 +1,5 @@
-//! Folds a shard of any length into a 64-byte fingerprint, so that the device's output can be
-//! verified cheaply.
+//! Folds a shard of any length into a 64-byte fingerprint, so that the GPU's erasure coding output
+//! can be verified cheaply.
 //!
 //! The shard is split into 64-byte *lines*, and the fingerprint (the *folded line*) is a weighted
 //! sum of them in GF(2^8). The erasure code computes every parity byte as the same linear
@@ -12,13 +12,13 @@
 use tenfour_erasure::{BlockSums, crc64};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_ALIGN_BYTES};
 
-/// Number of lines in a group. The running sum is multiplied by two in GF(2^8) before each group's
-/// lines are XORed into it. The number is odd, so that an identical error in every line of a group
-/// does not cancel out.
+/// Number of consecutive lines (a *group*) that have the same weight in the sum. Before each group,
+/// the running sum is multiplied by two in GF(2^8). The group's lines are then XORed into it. The
+/// number of lines is odd, so that an identical error in every line of a group does not cancel out.
 ///
 /// Two equal errors at the same offset in two lines of one group go undetected. Doubling the sum
-/// after every line would detect them, but would more than double the cost of folding, to about the
-/// cost of encoding on the CPU.
+/// after every line would detect them. However, folding would then be more than twice as expensive,
+/// and cost about as much as encoding on the CPU.
 const LINES_PER_GROUP: usize = 15;
 
 pub(crate) type FoldedLine = [u8; SHARD_ALIGN_BYTES];

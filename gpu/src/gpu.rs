@@ -20,7 +20,8 @@ use crate::probe::{CUDA_LIBRARIES, Probe, probe, probe_with_timeout};
 use crate::selector::{CodecSelector, Costs, OffloadPolicy, STARTUP_TIMEOUT};
 use crate::work::Work;
 
-/// Size of the buffer for kernel-only benchmarks. It is larger than any device cache.
+/// Size of the device buffer for benchmarks that time the kernels without host transfers. It is
+/// larger than any device cache.
 const BENCH_BYTES: usize = 512 << 20;
 
 /// Extra timeout for each GiB of host memory that is registered.
@@ -73,10 +74,10 @@ impl Gpu {
         })
     }
 
-    /// Opens the first device that `CUDA_VISIBLE_DEVICES` leaves visible. `cpu` is the codec for
-    /// verification and fallback. `processors` is the number of codec calls that the CPU can run
-    /// concurrently at full speed. Unless `policy` is `Always`, nothing is offloaded to the device
-    /// until [`Gpu::measure`] has run.
+    /// Opens the first device that `CUDA_VISIBLE_DEVICES` leaves visible. `cpu_codec` verifies the
+    /// device's output, and is the fallback. `processor_count` is the number of codec calls that
+    /// the CPU can run concurrently at full speed. Unless `policy` is `Always`, nothing is
+    /// offloaded to the device until [`Gpu::measure`] has run.
     pub fn open(
         cpu: Arc<dyn Codec>,
         policy: OffloadPolicy,
@@ -201,8 +202,8 @@ impl Gpu {
         let Self {
             selector, module, ..
         } = self;
-        // Drop the module first, so that the engine's thread holds the last reference and releases
-        // the context.
+        // Drop this reference to the CUDA module first. The thread that drives the device then
+        // holds the last reference, so that thread releases the context.
         drop(module);
         selector.codec().engine().shutdown();
     }
@@ -249,7 +250,7 @@ impl Gpu {
         self.call_driver(Duration::ZERO, move || DeviceMemory::new(&module, bytes))
     }
 
-    /// Returns the loaded kernels.
+    /// Returns the CUDA module that holds the erasure coding kernels.
     #[must_use]
     pub fn module(&self) -> &Arc<Module> {
         &self.module

@@ -1,10 +1,12 @@
-//! Tracks the host memory that the device can read without a staging copy.
+//! Tracks the host memory that is registered with the CUDA driver. The GPU (the *device*) reads
+//! such memory directly, without a copy into a staging buffer.
 //!
-//! Invariant: a [`RegisteredSlice`] is created only for a slice within a registered range, and a
-//! range's owner is kept alive while the range is registered.
+//! Invariant: a [`RegisteredSlice`] is created only for a slice within a registered range. Each
+//! range has an *owner*, a value that keeps the memory valid. The owner is kept alive while the
+//! range is registered.
 //!
-//! The device only reads registered memory. A caller that has timed out waiting for the device may
-//! therefore reuse or release the memory at any time.
+//! The device never writes to registered memory. A caller that has timed out waiting for the device
+//! may therefore reuse or release the memory at any time.
 
 use std::any::Any;
 use std::fmt;
@@ -22,7 +24,7 @@ struct RegisteredRange {
     _owner: Box<dyn Any + Send + Sync>,
 }
 
-/// The location of a source shard in registered memory.
+/// The address of an input shard that lies in registered memory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RegisteredSlice {
     pub(crate) address: usize,

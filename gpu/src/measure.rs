@@ -1,5 +1,6 @@
-//! Measures the time to encode or reconstruct a stripe on the CPU and the GPU, for codec selection
-//! at startup and for benchmarks.
+//! Measures the time to encode or reconstruct a stripe on the CPU and on the GPU (the *device*).
+//! Benchmarks report the results. At startup, the results also decide which stripes are offloaded
+//! to the GPU.
 //!
 //! CPU and GPU measurement rounds alternate, so that a change in machine load affects both alike.
 //! Each result is the median over its rounds.
@@ -14,8 +15,8 @@ use crate::codec::DeviceCodec;
 use crate::device::Device;
 use crate::selector::{Cost, Costs, Operation};
 
-/// Shard sizes that are measured. For any other size, the selector uses the costs of the next
-/// smaller measured size.
+/// Shard sizes that are measured. Any other size is assumed to cost the same as the next smaller
+/// measured size.
 const MEASURED_SHARD_SIZES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, SHARD_BYTES_MAX];
 /// Number of rounds from which the median is taken.
 const ROUNDS: usize = 5;
@@ -27,7 +28,7 @@ pub(crate) const MEASURED_STRIPE_BYTES_MAX: usize = TOTAL_SHARDS * SHARD_BYTES_M
 /// One benchmark result. Field names match `tenfour bench encode --json`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Row {
-    /// `encode`, `encode+crc`, `reconstruct1` or `reconstruct4`.
+    /// The operation measured: `encode`, `encode+crc`, `reconstruct1` or `reconstruct4`.
     pub op: &'static str,
     /// Size of each shard.
     pub shard_bytes: usize,
@@ -35,7 +36,7 @@ pub struct Row {
     /// (pinned host memory, copied by DMA) or `host` (pageable memory, copied through a staging
     /// buffer).
     pub residency: &'static str,
-    /// Number of concurrent callers.
+    /// Number of threads that called the codec concurrently.
     pub callers: usize,
     /// Data throughput in 10^9 bytes per second.
     pub gb_per_s: f64,
@@ -127,9 +128,9 @@ fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-/// Measures the cost of each operation and shard size, using `memory` as the stripe buffer.
-/// `memory` must hold 14 shards of the maximum size. The results record whether it is registered
-/// with the driver. Takes well under a second.
+/// Measures the cost of each operation and shard size. The buffer must hold 14 shards of the
+/// maximum size. Each result records whether that buffer is registered with the CUDA driver. Takes
+/// well under a second.
 pub(crate) fn measure_costs<D: Device>(
     codec: &DeviceCodec<D>,
     memory: &mut [u8],

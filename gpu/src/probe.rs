@@ -1,7 +1,7 @@
 //! Detects the CUDA driver and devices on this machine.
 //!
-//! Invariant: [`probe`] never panics, fails or hangs. If a component is missing, the result names
-//! that component. Probing creates no context on any device.
+//! Invariant: [`probe`] never panics, fails or hangs. If the driver or the run-time compiler is
+//! missing, the result says so. Probing creates no CUDA context on any device.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::ffi::{self, FoundDevice};
 use crate::selector::STARTUP_TIMEOUT;
 
-/// Descriptions, for messages, of the libraries that [`probe`] tries to load: the driver, then the
-/// run-time compiler.
+/// Names of the libraries that [`probe`] tries to load, as shown in messages: first the driver,
+/// then the run-time compiler.
 pub const CUDA_LIBRARIES: [&str; 2] = [
     "libcuda.so (the NVIDIA driver)",
     "libnvrtc.so (the run-time compiler)",
@@ -30,8 +30,8 @@ pub struct Probe {
     pub devices: Vec<FoundDevice>,
 }
 
-/// Detects the driver, the run-time compiler and the devices. Times out after a minute, multiplied
-/// by the process-wide timeout factor (`TimeScale`). Creates no CUDA context on any device.
+/// Detects the driver, the run-time compiler and the devices. Creates no CUDA context on any
+/// device. The timeout is one minute, multiplied by the process-wide timeout factor (`TimeScale`).
 #[must_use]
 pub fn probe() -> Probe {
     probe_with_timeout(STARTUP_TIMEOUT)

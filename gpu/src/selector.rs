@@ -1,9 +1,10 @@
-//! [`CodecSelector`]: chooses between the GPU and the CPU for each stripe.
+//! [`CodecSelector`]: chooses between the GPU (the *device*) and the CPU for each stripe.
 //!
-//! The choice uses costs measured on this machine for the stripe's shard size and kind of memory
-//! (registered with the driver or not). With idle cores, the selector picks the option with the
-//! lower latency. When all cores are already encoding, it picks the option that uses less CPU time.
-//! Offloading also takes CPU time, because the CPU still does the copies and checksums.
+//! The choice uses costs that were measured on this machine. The costs depend on the shard size,
+//! and on whether the stripe's memory is registered with the CUDA driver. If some cores are idle,
+//! the selector picks the option with the lower latency. If all cores are already encoding, it
+//! picks the option that uses less CPU time. Offloading also takes CPU time, because the CPU still
+//! does the copies and checksums.
 //!
 //! Invariant: no stripe is offloaded before the device has been measured, unless the policy is
 //! [`OffloadPolicy::Always`].
@@ -66,9 +67,10 @@ pub struct Cost {
 pub struct Costs(pub Vec<Cost>);
 
 impl Costs {
-    /// Whether the device is cheaper than the CPU for such a stripe. Uses the costs of the largest
-    /// measured shard size that does not exceed `shard_bytes`, and returns false if there is none.
-    /// Rounding down favours the CPU, because the device's advantage grows with size.
+    /// Whether the device is cheaper than the CPU for a stripe with these properties. Uses the
+    /// costs of the largest measured shard size that does not exceed `shard_bytes`, and returns
+    /// false if there is none. Rounding down favours the CPU, because the device's advantage grows
+    /// with size.
     fn prefers_device(
         &self,
         operation: Operation,
@@ -104,7 +106,7 @@ impl Costs {
 
     /// Returns the smallest measured shard size at which the device is chosen for encoding, or
     /// `None` if it is never chosen. `is_registered` selects the costs for registered memory.
-    /// `is_loaded` means that all cores are already encoding.
+    /// `is_cpu_saturated` means that all cores are already encoding.
     #[must_use]
     pub fn min_offloaded_shard_bytes(&self, is_registered: bool, is_loaded: bool) -> Option<usize> {
         let mut sizes: Vec<usize> = self.0.iter().map(|cost| cost.shard_bytes).collect();
@@ -226,9 +228,9 @@ impl<D: Device> Codec for CodecSelector<D> {
         }
     }
 
-    /// True if any stripe may be offloaded. The caller must then not encode a stripe in parts,
-    /// because the selector compares each call's shard length with costs that were measured for
-    /// whole stripes.
+    /// True if any stripe may be offloaded. The caller must then not encode a stripe in parts. The
+    /// costs were measured for whole stripes, so the shorter shards of a part would select the
+    /// wrong cost.
     fn takes_whole_stripes(&self) -> bool {
         self.is_device_useful() && self.gpu_codec.takes_whole_stripes()
     }

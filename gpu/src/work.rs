@@ -1,9 +1,9 @@
-//! Describes a kernel's work on one stripe, and builds the kernel's parameters. The layout of the
-//! parameters must match the structs in `kernel/code.cu` exactly.
+//! Describes a GPU kernel's work on one stripe, and builds the kernel's parameters. The layout of
+//! the parameters must match the structs in `kernel/code.cu` exactly.
 //!
-//! A stripe's buffer (its slot) holds up to fourteen shards of equal length back to back: the ten
-//! sources in the order of [`Work::sources`], then the requested shards. A kernel therefore needs
-//! no other memory, and its output is contiguous.
+//! A stripe's buffer holds up to fourteen shards of equal length back to back: the ten sources in
+//! the order of [`Work::sources`], then the outputs. A kernel therefore needs no other memory, and
+//! its output is contiguous.
 
 use tenfour_erasure::Plan;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
@@ -14,9 +14,9 @@ pub(crate) const STRIPES_MAX: usize = 24;
 pub(crate) const THREADS_PER_BLOCK: u32 = 256;
 /// Bytes of each shard that one thread processes.
 const VECTOR_BYTES: usize = 16;
-/// Maximum number of shards that are rebuilt with a plain matrix product. Up to this count, the
-/// product needs fewer multiplications than the syndrome form (see [`Plan`]), and no more memory
-/// traffic. Larger counts use the syndrome form.
+/// Maximum number of output shards that are rebuilt with a plain matrix product. Up to this count,
+/// the product needs fewer multiplications than syndrome decoding (see [`Plan`]), and no more
+/// memory traffic. More outputs are rebuilt by syndrome decoding.
 const PLAIN_PRODUCT_ROWS_MAX: usize = 2;
 
 /// The kernels of `kernel/code.cu`. The digit in a name is the number of shards that the kernel
@@ -60,8 +60,8 @@ pub(crate) struct Work {
     /// Indices of the shards that the kernel writes. Only the first `output_count` are used.
     output_indices: [usize; PARITY_SHARDS],
     output_count: usize,
-    /// One row per requested shard. A row's coefficients apply to the ten sources (plain product)
-    /// or to the four syndromes.
+    /// One row per output shard. A row's coefficients apply either to the ten sources (matrix
+    /// product) or to the four syndromes (syndrome decoding).
     coefficients: [[u8; DATA_SHARDS]; PARITY_SHARDS],
 }
 

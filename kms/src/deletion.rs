@@ -1,5 +1,5 @@
-//! Schedules the deletion of a key after a waiting period. The period is measured in cluster time
-//! (kept by the metadata service), not by this machine's clock.
+//! Schedules the deletion of a keyring key after a waiting period. The period is measured in
+//! cluster time, a clock that the metadata service keeps. This machine's clock is not used.
 
 use crate::KeyError;
 use crate::keyring::{DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring};
@@ -15,11 +15,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Disables a key immediately, and schedules its deletion after `waiting_period`.
 ///
-/// Cluster time advances only while something depends on it, so its current value may be
-/// arbitrarily stale, and a waiting period counted from it could end too early. This function
-/// therefore first marks the key as pending deletion, without a deletion time, which makes cluster
-/// time advance. It sets the deletion time only after cluster time has advanced. If the call is
-/// interrupted before that, the key stays disabled but is not deleted.
+/// Cluster time advances only while something depends on it, so it may be arbitrarily stale. A
+/// waiting period that starts from a stale time could end too early. This function therefore takes
+/// three steps:
+///
+/// 1. Mark the key as pending deletion, without a deletion time. This makes cluster time advance.
+/// 2. Wait until cluster time has advanced.
+/// 3. Set the deletion time.
+///
+/// If the call is interrupted between steps 1 and 3, the key stays disabled but is not deleted.
 pub async fn schedule_deletion(
     store: &dyn KeyringStore,
     key_id: &str,

@@ -1,5 +1,5 @@
-//! The cluster's keyring. Each key is a JSON document that is stored with the IAM documents. Its
-//! key material is sealed (encrypted) with a master key.
+//! The cluster's keyring. Each key is a JSON document, stored alongside the IAM documents in the
+//! cluster configuration. The key material is sealed (encrypted) with a master key.
 //!
 //! This module only computes document changes; [`super::store`] commits them. Later releases may
 //! add fields to the documents. A field that an older document lacks takes its default value.
@@ -17,12 +17,10 @@ use tenfour_types::SharedMap;
 /// The key that wraps data keys for SSE-S3, and for SSE-KMS requests that name no key. Created on
 /// first use.
 pub const DEFAULT_KEY_ID: &str = "default";
-/// Placeholder for `delete_at_s` of a key that is pending deletion, but whose waiting period has
-/// not started yet.
+/// Placeholder value of `delete_at_s`. It means that the key is pending deletion, but that the
+/// waiting period has not started yet.
 pub const DELETION_TIME_UNSET: u64 = u64::MAX;
-/// Maximum length of a key id.
 const KEY_ID_BYTES_MAX: usize = 128;
-/// Maximum length of a description.
 const DESCRIPTION_CHARS_MAX: usize = 8192;
 /// Maximum number of versions per key: 50 years of monthly rotation.
 const VERSIONS_PER_KEY_MAX: usize = 600;
@@ -51,9 +49,9 @@ pub struct KeyringKey {
     /// Creation time, in Unix seconds.
     pub created_s: u64,
     pub state: KeyState,
-    /// Scheduled deletion time, in Unix seconds. The field must be omitted from the JSON when
-    /// unset: the metadata service searches the key documents for the field's name, and keeps
-    /// cluster time advancing as long as it finds it.
+    /// Scheduled deletion time, in Unix seconds. The JSON must omit this field when it is unset.
+    /// The metadata service searches the key documents for the field's name, and advances cluster
+    /// time (its own clock) while any document contains it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_at_s: Option<u64>,
     /// If set, a requester may use the key with SSE-KMS only if a policy allows that use.
@@ -167,9 +165,10 @@ impl Keyring {
         self.keys.values().flat_map(|key| &key.versions)
     }
 
-    /// Returns the master key for sealing new key material: the one that sealed the newest existing
-    /// key version or, if the keyring is empty, the first one configured. A newly added master key
-    /// is not used until the keyring is resealed, because some gateways may not have it yet.
+    /// Returns the master key that seals new key material. This is the master key of the newest key
+    /// version in the keyring. If the keyring is empty, it is the first configured master key. A
+    /// newly added master key is not used until the keyring is resealed, because some gateways may
+    /// not have it yet.
     fn master_key_for_sealing<'a>(
         &self,
         master_keys: &'a MasterKeys,

@@ -3,10 +3,11 @@
 //!
 //! Start with [`KeyManager`]. The cluster's own keys form a [`keyring`], which is stored with the
 //! IAM documents. The keyring is sealed (encrypted) with [`master`] keys that operators supply to
-//! the gateways. External keys, in Vault or AWS KMS, are used through [`service`].
+//! the gateways. Keys in an external key service (Vault or AWS KMS) are used through [`service`].
 //!
-//! A keyring key is unsealed for each use and then dropped, so unsealed keyring keys do not stay in
-//! a gateway's memory. Master keys, data keys in use, and cached keys from key services do.
+//! A keyring key is unsealed for each use and then dropped, so its plaintext does not stay in a
+//! gateway's memory. Master keys, data keys in use, and cached keys from key services do stay in
+//! memory.
 
 pub mod deletion;
 pub mod keyring;
@@ -31,8 +32,8 @@ use tenfour_metadata_client::api::Config;
 use tenfour_types::{Encryption, EncryptionKind};
 use thiserror::Error;
 
-/// First byte of a stored data key that was wrapped with a keyring key. It is followed by the id of
-/// the key version (a big-endian `u32`) and the wrapped key.
+/// First byte of a stored data key that was wrapped with a keyring key. The remaining bytes are the
+/// id of the keyring key's version (a big-endian `u32`), and then the wrapped data key.
 const KEYRING_WRAPPED_TAG: u8 = 1;
 /// First byte of a stored data key that was wrapped through an external key service.
 const SERVICE_WRAPPED_TAG: u8 = 2;
@@ -69,7 +70,7 @@ pub enum EncryptionRequest {
     Kms {
         /// The key's id or ARN.
         key_id: Option<String>,
-        /// The encryption context, as the JSON that the client sent.
+        /// The JSON text that the client sent.
         context: Option<String>,
         /// `BucketKeyEnabled`, as reported to clients.
         is_bucket_key_enabled: bool,
@@ -118,8 +119,8 @@ pub enum KeyError {
          request"
     )]
     CustomerKeyNeeded,
-    /// A wrapped data key or sealed keyring key is malformed, or failed authentication although the
-    /// correct wrapping key was used.
+    /// A wrapped data key or a sealed keyring key is malformed, or the correct wrapping key fails
+    /// to authenticate it.
     #[error("the object's data key cannot be decrypted: the stored key is damaged")]
     Damaged,
     /// The requested key operation is invalid.
@@ -176,8 +177,8 @@ impl KeyManager {
         })
     }
 
-    /// If an object's data key is wrapped with a restricted keyring key, returns the ARN of that
-    /// keyring key. A restricted key may be used only if a policy allows it.
+    /// Returns the ARN of the keyring key that wraps an object's data key, if that keyring key is
+    /// restricted. A restricted key may be used only if a policy allows it.
     pub fn restricted_key_arn(&self, config: &Config, encryption: &Encryption) -> Option<String> {
         let Encryption {
             kind,
@@ -205,9 +206,9 @@ impl KeyManager {
         )
     }
 
-    /// Fails if the object's keyring key is missing, disabled or pending deletion, with the same
-    /// error as [`KeyManager::unwrap_data_key`]. This check unwraps nothing, so it needs no master
-    /// key or key service.
+    /// Fails if the object's keyring key is missing, disabled or pending deletion. The error is the
+    /// one that [`KeyManager::unwrap_data_key`] would return. This check unwraps nothing, so it
+    /// needs no master key or key service.
     pub async fn check_key_usable(
         &self,
         config: &Config,
@@ -380,9 +381,12 @@ impl KeyManager {
         })
     }
 
-    /// Resolves a key name to the key's id and, for an external key, its key service. A service
-    /// that lists the key by name takes precedence, then the keyring, then a service with the
-    /// wildcard entry.
+    /// Resolves a key name to the key's id and, for an external key, its key service. Looks in this
+    /// order:
+    ///
+    /// 1. A key service whose configuration lists the key by name.
+    /// 2. The keyring.
+    /// 3. A key service that is configured to accept any key name (wildcard).
     ///
     /// Uses the cached keyring to avoid a metadata query per write. The cache is recent enough,
     /// because creating a key succeeds only after all gateways have received the key.
@@ -498,15 +502,14 @@ impl KeyManager {
     }
 }
 
-/// Returns this machine's clock, in Unix seconds.
+/// Returns the current time on this machine's clock, in Unix seconds.
 pub fn now_s() -> u64 {
     SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .map_or(0, |time_since_epoch| time_since_epoch.as_secs())
 }
 
-/// Extracts the key id from a key name, which may be a bare id, an ARN, or have the prefix `key/`
-/// or `alias/`.
+/// Extracts the key id from a key name. The name is a bare id, an ARN, `key/ID` or `alias/ID`.
 pub fn key_id_from_name(key_name: &str) -> &str {
     let resource = if key_name.starts_with("arn:") {
         key_name.rsplit(':').next().unwrap_or(key_name)
@@ -519,8 +522,8 @@ pub fn key_id_from_name(key_name: &str) -> &str {
         .unwrap_or(resource)
 }
 
-/// Returns the associated data that binds a wrapped key to its encryption kind, key id and client
-/// context. Unwrapping fails if any of them differs.
+/// Returns the associated data that binds a wrapped key to its encryption kind, key id and SSE-KMS
+/// encryption context. Unwrapping fails if any of them differs.
 fn associated_data(kind: EncryptionKind, key_id: &str, client_context: Option<&str>) -> Vec<u8> {
     let kind = match kind {
         EncryptionKind::S3 => "s3",

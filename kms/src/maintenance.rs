@@ -17,7 +17,7 @@ enum MasterKeyState {
     Missing {
         key_count: usize,
     },
-    /// Master keys are configured, but the keyring needs another one, whose name is `missing_name`.
+    /// Master keys are configured, but the keyring is sealed with one that is not among them.
     Wrong {
         missing_name: String,
     },
@@ -101,8 +101,9 @@ impl KeyManager {
         }
     }
 
-    /// Removes the overdue keys, and returns whether there were any. Deletion is irreversible, so
-    /// the deadline is compared with cluster time, not with the local clock, which may be wrong.
+    /// Removes the keys whose deletion time has passed, and returns whether there were any.
+    /// Deletion is irreversible, and the local clock may be wrong. The deletion time is therefore
+    /// compared with cluster time, which the metadata service keeps.
     async fn try_remove_overdue_keys(&self) -> Result<bool, KeyError> {
         let removals_due_by = |now_s| {
             Keyring::from_config(&self.store.cached_config()).changes_to_remove_overdue_keys(now_s)

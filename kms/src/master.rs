@@ -7,12 +7,12 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// Maximum number of master keys. A master key rotation needs two. The remainder leave room for
-/// earlier master keys, which are needed to read the keyrings in old backups.
+/// Rotating the master key needs two keys. The higher limit leaves room for earlier master keys,
+/// which are needed to read the keyrings in old backups.
 const MASTER_KEYS_MAX: usize = 16;
 const NAME_DERIVATION_CONTEXT: &str = "tenfour 2026 names of master keys v1";
-/// Length of the hash prefix that names a master key. The prefix is long enough to avoid collisions
-/// within a cluster, and too short to help an attacker guess the key.
+/// A master key's name is a prefix of the key's hash, of this length. The prefix is long enough to
+/// avoid collisions within a cluster, and too short to help an attacker guess the key.
 const NAME_HASH_BYTES: usize = 6;
 
 /// Why master keys could not be parsed. The error never includes the input.

@@ -1,6 +1,6 @@
 //! Storage for the keyring, which consists of one JSON document per key. Updates use optimistic
-//! concurrency: a change is computed from the latest revision, and is committed only if that
-//! revision is still the latest.
+//! concurrency: a change is computed from the latest revision of the documents, and is committed
+//! only if that revision is still the latest.
 
 use crate::keyring::{DocumentChanges, Keyring};
 use crate::{KeyError, now_s};

@@ -2,8 +2,8 @@
 //! loopback TCP with real flushes.
 //!
 //! Run with `cargo bench -p tenfour-metadata` (or `--profile release`). For 1, 16 and 64 concurrent
-//! callers, the benchmark prints operations per second, median latency, and the total CPU time per
-//! operation of the caller and all three replicas.
+//! callers, the benchmark prints operations per second, median latency, and CPU time per operation.
+//! The CPU time covers the client and all three replicas.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -81,7 +81,7 @@ fn parse_in_two_chunks(stream: &[u8], split_offset: usize) -> (Vec<Vec<u8>>, usi
     (frames, consumed_bytes)
 }
 
-/// Fuzzes the decoder of the hello that a peer sends during the handshake.
+/// Fuzzes the decoder of the hello, the first message that a peer sends in the handshake.
 pub fn hello(bytes: &[u8]) -> bool {
     let local_hello = Hello::new(ClusterId([9; 16]), Role::Client);
     let Ok(peer_hello) = local_hello.check(bytes) else {
@@ -151,7 +151,8 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that rebuilding a valid batch from the encoded commands in it gives the same batch.
+/// Checks that a batch (the commands in one Raft entry) is unchanged when it is rebuilt from its
+/// encoded commands.
 fn check_batch(bytes: &[u8]) -> bool {
     let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(bytes) else {
         return false;
@@ -234,8 +235,8 @@ fn check_snapshot_install(stream: &[u8]) -> bool {
     true
 }
 
-/// Fuzzes the formats of incremental backups. The first byte selects the format: change log
-/// records, an incremental backup's rows, or a backup catalogue.
+/// Fuzzes the formats of incremental backups. The first byte selects one of three formats: the log
+/// of changed keys, an incremental backup's rows, or a backup catalogue.
 pub fn increments(bytes: &[u8]) -> bool {
     let Some((&format_selector, bytes)) = bytes.split_first() else {
         return false;

@@ -1,9 +1,9 @@
-//! The metadata service: Raft groups (openraft), their deterministic state machine and its stores,
-//! leases, fences and restore.
+//! The metadata service: Raft groups (openraft), their deterministic state machine and storage, and
+//! restore from backups.
 //!
-//! Start at [`server`], which runs a replica. `raft` drives one group, `state` applies its
-//! commands, `table` and `store` hold its tables and log. The commands, the wire format and the
-//! client are in [`tenfour_metadata_client`].
+//! Start at [`server`], which runs a replica. `raft` drives one group, and `state` applies its
+//! commands. `table` and `store` hold the group's tables and its log. The commands, the wire format
+//! and the client are in [`tenfour_metadata_client`].
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;

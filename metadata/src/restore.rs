@@ -39,12 +39,12 @@ use tenfour_metadata_client::backup::{Chain, StoredShard, UsedIds};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use thiserror::Error;
 
-/// Appended to the text of the marker file, which identifies the restore that built a directory, if
-/// the source is a surviving replica rather than a backup.
+/// Each directory that a restore builds has a *marker file*, whose text identifies the restore.
+/// This suffix is appended to that text if the source is a surviving replica rather than a backup.
 const FROM_REPLICA_MARKER_SUFFIX: &str = " of a replica";
 /// Error message for when neither the restored replica nor its staging directory exists. Mounting
-/// or unmounting a disk at the replica's directory can cause this, because the staging directory is
-/// inside that directory if it is a mount point, and next to it otherwise.
+/// or unmounting a disk at the replica's directory can cause this. The staging directory is inside
+/// the replica's directory if that is a mount point, and next to it otherwise.
 const STAGING_MISSING_MESSAGE: &str = "the restore's staging directory is missing: a disk may have been mounted or unmounted there during the \
      restore. Nothing was installed. Run the command again";
 
@@ -108,8 +108,8 @@ impl RestoreSource<'_> {
     }
 
     /// Returns the number of metadata groups, not counting group 0. For a surviving replica, this
-    /// is the number at bootstrap; groups created by later splits are found later, in its copy of
-    /// group 0.
+    /// is the number at bootstrap. Groups created by splits are discovered in a later step, from
+    /// the replica's copy of group 0.
     fn object_metadata_group_count(&self) -> u16 {
         match self {
             Self::Backup { chain, .. } => {
@@ -125,8 +125,8 @@ pub struct RestoreInput<'a, 's> {
     pub source: RestoreSource<'s>,
     /// The replicas that are not rebuilt, by id. They join when they start with empty directories.
     pub other_replicas: &'a BTreeMap<u64, HostPort>,
-    /// The ids that were in use when the cluster stopped. The restored cluster must not issue them
-    /// again.
+    /// The lease, backup and disk ids that were in use when the cluster stopped. The restored
+    /// cluster must not issue them again.
     pub used_ids: &'a UsedIds,
     /// All shards on the data disks, ordered by stripe id. With `None`, the restored metadata is
     /// not compared with the disks.
@@ -334,7 +334,7 @@ pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
         return is_vacant(dir);
     };
     let database = Database::open(&log_dir)?;
-    // Check the store first, because a damaged store may look unused.
+    // Check the database for damage first, because a damaged database may look unused.
     identity.check_store(dir, &database)?;
     Ok(database.is_unused()?)
 }

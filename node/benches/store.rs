@@ -112,7 +112,7 @@ fn bench_appends(
     keys
 }
 
-/// A buffer that can be reused for another record.
+/// A buffer whose append has completed, and that can be reused for the next shard.
 struct FreeBuffer(AlignedBuffer);
 
 fn append(
@@ -176,8 +176,8 @@ fn bench_reads(
     for read_index in 0..read_count {
         let memory = completion_receiver.recv().unwrap();
         let completion_sender = completion_sender.clone();
-        // The stride is coprime to every `append_count`, so no key repeats and the reads are not in
-        // write order.
+        // Step through the keys by a prime that divides no `append_count`. No key then repeats, and
+        // the reads are not in write order.
         let key = keys[(read_index as usize * 7919) % keys.len()];
         store.fetch(
             FetchRange {

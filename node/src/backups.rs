@@ -1,10 +1,13 @@
-//! Deletes the shards of obsolete metadata backups: those, complete or not, that are older than the
-//! newest complete backup and are not retained.
+//! Deletes the shards of obsolete metadata backups. A backup, complete or not, is obsolete if it is
+//! older than the newest complete backup and is not retained.
 //!
 //! Metadata group 0 decides which backups are retained. A backup that group 0 has no record of is
 //! kept: it either started after the list of backups was fetched, or was taken before the metadata
-//! was restored or reinitialised. After a restore, only backups started since the restore can be
-//! deleted, until an operator confirms the restored metadata (`tenfour admin collect resume`).
+//! was restored or reinitialised.
+//!
+//! After a restore, the earlier backups are protected until an operator confirms the restored
+//! metadata (`tenfour admin collect resume`). Until then, only backups that started since the
+//! restore can be deleted.
 
 use crate::OpenDisks;
 use crate::background::BackgroundTask;
@@ -21,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Number of shard copies scanned per batch.
+/// Number of stored shards that one page of the disk scan lists.
 const COPIES_PER_SCAN_PAGE: usize = 1024;
 
 /// Deletes obsolete backups in the background until dropped.
@@ -62,9 +65,9 @@ impl BackupRetention {
     }
 }
 
-/// Fetches the backup list from metadata group 0. Below feature level 3, falls back to the older
-/// `Backups` query, which suffices because there are no incremental or concurrent backups at those
-/// levels.
+/// Fetches the list of backups from metadata group 0. If the cluster's feature level is below 3,
+/// falls back to the older `Backups` query. That query suffices, because those levels have no
+/// incremental or concurrent backups.
 async fn fetch_backup_series(metadata: &Metadata) -> Option<BackupSeries> {
     match metadata.cluster_query(ClusterQuery::BackupSeries).await {
         Ok(ClusterResponse::BackupSeries(series)) => Some(series),
@@ -107,10 +110,12 @@ fn start_removals<M: RecordMemory>(
 
 /// Deletes the disk's shards of obsolete backups, and returns the number deleted.
 ///
-/// `state_mark` is the random id of the metadata service's current state. Unless the disk has
-/// stored the same id, only backups numbered above `last_backup_before_restore` are deleted, or
-/// none if that is `None`. A reinitialised metadata service numbers its backups from 1 again, so
-/// without this check it could make the backups of the lost metadata look obsolete.
+/// `state_mark` is the random id of the metadata service's current state. If the disk has stored
+/// the same id, any obsolete backup is deleted. Otherwise only backups numbered above
+/// `last_backup_before_restore` are deleted, or none if that is `None`.
+///
+/// A reinitialised metadata service numbers its backups from 1 again. Without this check, it could
+/// make the backups of the lost metadata look obsolete.
 async fn remove_obsolete_backups<M: RecordMemory>(
     store: &Arc<DiskStore<M>>,
     backups: &BackupSeries,
@@ -178,7 +183,7 @@ mod tests {
     use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes, shard_digest};
     use tenfour_types::{ClusterId, Epoch, NodeId};
 
-    /// Builds a shard of a backup's catalogue.
+    /// Builds the on-disk record of one shard of the given backup.
     fn backup_shard_record(backup_number: u64) -> VerifiedRecord<AlignedBuffer> {
         let (payload, stripe) = ([7; 4096], chunk_stripe_id(backup_number, 0));
         let (checksums, index) = (block_sums(&payload), ShardIndex::new(3).unwrap());

@@ -1,4 +1,5 @@
-//! Node configuration. This module reads nothing from the environment.
+//! Node configuration. The caller supplies every value; this module reads no files or environment
+//! variables.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,12 +14,13 @@ pub const STAGING_BYTES_DEFAULT: usize = 256 << 20;
 /// Default size of the memory for direct reads, in which a node sends data straight to a client
 /// instead of through a gateway.
 pub const CLIENT_BYTES_DEFAULT: usize = 256 << 20;
-/// Minimum size of the memory for direct reads. Also applies to the separate memory for direct
-/// reads over the RDMA dynamically connected (DC) transport.
+/// Minimum size of the memory for direct reads. The same minimum applies to
+/// `NodeConfig::client_dc_bytes`, which serves direct reads over the RDMA dynamically connected
+/// (DC) transport.
 pub const CLIENT_BYTES_MIN: usize = 16 << 20;
 /// Maximum number of connections to each listener for direct reads.
 pub const CLIENT_CONNECTIONS_MAX: usize = 2048;
-/// Default segment size.
+/// Default size of a segment, one of the files in which a disk stores its shards.
 pub const SEGMENT_BYTES_DEFAULT: u32 = 64 << 20;
 
 /// Minimum registered memory for repair: enough for one stripe with the largest shards.
@@ -69,25 +71,25 @@ impl RepairConfig {
     }
 }
 
-/// Default scan rate of garbage collection.
+/// Default number of stored shards that garbage collection checks per second.
 pub const GC_COPIES_PER_SECOND_DEFAULT: u64 = 20_000;
 
 /// Default compaction rate per disk.
 pub const COMPACTION_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
-/// Default pause between garbage collection rounds.
+/// Default pause between two garbage collection passes over a node's disks.
 pub const GC_PAUSE_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Resource limits of garbage collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GcConfig {
-    /// Maximum number of shard copies checked against the metadata per second, summed over all
+    /// Maximum number of stored shards checked against the metadata per second, summed over all
     /// disks; 0 for unlimited.
     pub copies_per_second: u64,
     /// Maximum compaction rate per disk; 0 for unlimited. Does not apply while the disk is nearly
     /// full.
     pub compaction_bytes_per_second: u64,
-    /// Pause between rounds (passes over all copies). Also the interval at which the collector
-    /// checks whether a round is needed.
+    /// Pause between two passes over all stored shards. Also the interval at which the collector
+    /// checks whether another pass is needed.
     pub pause: Duration,
 }
 
@@ -109,7 +111,8 @@ pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
 /// Configuration of periodic scrubbing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScrubConfig {
-    /// Period within which every shard is verified; `None` scrubs only on an operator's request.
+    /// Period within which every shard is verified. With `None`, a disk is scrubbed only when an
+    /// operator requests it.
     pub cycle: Option<Duration>,
     /// Maximum read rate per disk; 0 for unlimited.
     pub bytes_per_second: u64,
@@ -139,7 +142,7 @@ pub struct NodeConfig {
     /// share the same registered memory, whichever transport (shm, TCP or verbs) they use.
     pub fabric: Vec<ListenEndpoint>,
     pub disks: Vec<DiskConfig>,
-    /// The newest known cluster map, which is applied before the first peer is served.
+    /// The newest known cluster map. The node applies it before serving any peer.
     /// [`crate::Node::set_map`] supplies later maps.
     pub map: Arc<ClusterMap>,
     /// Size of the registered memory for shard transfers: three quarters for staging slots (the
@@ -148,24 +151,25 @@ pub struct NodeConfig {
     /// Number of staging slots per peer. When staging memory runs short, newly connected peers get
     /// fewer, but at least one.
     pub slots_per_peer: u16,
-    /// The endpoints at which external clients connect to receive direct reads; none by default.
+    /// The endpoints to which external clients connect to receive object data straight from this
+    /// node (direct reads). Empty by default.
     pub client_listen: Vec<ListenEndpoint>,
-    /// Size of the registered memory for direct reads. If `client_listen` has an `shm` endpoint,
-    /// half of it is divided into private pools for the `shm` clients.
+    /// Size of the registered memory for direct reads. If `client_listen` has a shared-memory
+    /// (`shm`) endpoint, half of this memory is divided into a separate pool for each `shm` client.
     pub client_bytes: usize,
     /// Size of the registered memory for direct reads over the RDMA dynamically connected (DC)
     /// transport; 0 disables that transport.
     pub client_dc_bytes: usize,
     /// Size of the segment files on newly initialised disks.
     pub segment_bytes: u32,
-    /// How long a known disk may be missing after startup before it is marked lost. Defaults to the
-    /// timeout after which an unresponsive node is marked out.
+    /// How long a known disk may be missing after startup before it is marked lost. Defaults to
+    /// `NODE_OUT_AFTER_MS`, the time after which the cluster gives up on an unresponsive node.
     pub missing_disk_timeout: Duration,
     /// How long opening a disk may go without progress before the disk is marked lost. There is no
     /// time limit as long as opening makes progress.
     pub hung_disk_timeout: Duration,
-    /// Serve only metadata backups, for a restore while the metadata service is down
-    /// ([`crate::offline_recovery`]).
+    /// If set, the node serves only the shards of metadata backups. This allows a restore while the
+    /// metadata service is down ([`crate::offline_recovery`]).
     pub backups_only: bool,
     /// Timeouts and other settings of the RDMA, TCP and shared-memory transports.
     pub tunables: Tunables,
@@ -174,7 +178,6 @@ pub struct NodeConfig {
     pub scrub: ScrubConfig,
 }
 
-/// The configuration of one disk.
 #[derive(Clone, Debug)]
 pub struct DiskConfig {
     pub id: DiskId,

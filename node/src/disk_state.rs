@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tenfour_types::DiskId;
 
-/// The state of a configured disk that is not open. The error messages in it do not name the disk.
+/// The state of a configured disk that is not open. The error messages in its variants do not
+/// include the disk's id.
 #[derive(Clone, Debug)]
 pub(crate) enum DiskOpenState {
     /// Opening is in progress.
@@ -15,7 +16,7 @@ pub(crate) enum DiskOpenState {
     Hung,
     /// Opening failed. The disk may not be mounted yet, or may need an operator's attention.
     OpenFailed(String),
-    /// The directory holds a disk other than the configured one, belonging to this node or to
+    /// The directory holds a different disk than the configured one, from this node or from
     /// another. The fields are the id of the disk that was found, and the error message.
     Misplaced(DiskId, String),
 }

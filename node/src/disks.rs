@@ -2,11 +2,11 @@
 //! without waiting for the others. The node also waits for missing disks to appear.
 //!
 //! Opening takes seconds, or many minutes if all segment headers must be read. A disk that stops
-//! responding meanwhile is marked as lost only after `hung_disk_timeout`, and does not affect the
-//! other disks.
+//! responding while it is being opened is marked as lost after `hung_disk_timeout`. It does not
+//! affect the other disks.
 //!
-//! Invariant: a disk that appears within `missing_disk_timeout` is never reported as lost. This
-//! matters because a lost disk is never trusted again.
+//! Invariant: a missing disk is not marked as lost for its absence until `missing_disk_timeout` has
+//! passed. This matters because the cluster never trusts a lost disk again.
 
 use crate::StartError;
 use crate::config::{DiskConfig, NodeConfig};
@@ -37,16 +37,16 @@ const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Once the first disk is open, the node waits this long for the others before it starts serving.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
-/// If no disk is open after this long, the node starts anyway and keeps opening them. If every disk
-/// fails to open before then, startup fails immediately.
+/// If no disk is open after this long, the node starts anyway and continues to open the disks in
+/// the background. If every disk fails to open before then, startup fails immediately.
 pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to wait for the other disks to open before a disk is marked lost. The supposedly lost
-/// disk may turn out to be mounted in another disk's directory.
+/// How long to wait for the other disks to open before a disk is marked as lost. Opening them may
+/// reveal that the supposedly lost disk is merely mounted in the wrong directory.
 const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of segments that are replayed into the shard index before the disk is served. If
-/// more are missing from the index, they are replayed in the background while the disk is served. A
-/// crash alone never leaves that many unindexed.
+/// the index lacks more segments than this, they are replayed in the background while the disk is
+/// served. A crash alone never leaves that many segments unindexed.
 const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
 /// Maximum length of the reason that a heartbeat reports for an offline disk.
 const REASON_CHARS_MAX: usize = 300;
@@ -168,8 +168,12 @@ impl DiskOpener {
         }
     }
 
-    /// Resolves when the node can start serving. That is when every disk has opened or failed, when
-    /// `STRAGGLER_TIMEOUT` has passed since the first disk opened, or after `first_disk_timeout`.
+    /// Resolves when the node can start serving, which is at the earliest of these events:
+    ///
+    /// - every disk has either opened or failed;
+    /// - `STRAGGLER_TIMEOUT` has passed since the first disk opened;
+    /// - `first_disk_timeout` has passed.
+    ///
     /// Fails if every disk has failed.
     pub(crate) async fn wait_until_ready(
         &self,
@@ -208,15 +212,15 @@ impl DiskOpener {
         opening_disks.map(|(disk_id, _)| *disk_id).collect()
     }
 
-    /// Stops opening disks.
     pub(crate) async fn stop(mut self) {
         self.open_tasks.shutdown().await;
     }
 }
 
 impl OpenerState {
-    /// Returns the error to report for a failed startup, or `None` if a disk is open. Prefers the
-    /// first configured disk whose error is not merely that it is missing.
+    /// Returns the error to report for a failed startup, or `None` if a disk is open. Picks the
+    /// error of the first configured disk that is present. If all disks are missing, picks the
+    /// first disk's error.
     fn take_startup_error(&self) -> Option<StartError> {
         if !self.node_state.open_disks().is_empty() {
             return None;
@@ -229,11 +233,10 @@ impl OpenerState {
         preferred_config_index.and_then(|config_index| errors.remove(&config_index))
     }
 
-    /// Resolves when no disk is being opened.
     async fn wait_until_no_disk_is_opening(&self) {
         let is_none_opening =
             |states: &DiskOpenStates| !states.values().any(DiskOpenState::is_opening);
-        // Cannot fail: `self` holds the sender.
+        // Cannot fail: `self` keeps the watch channel's sender alive.
         let _ = self
             .node_state
             .unopened_disk_states
@@ -304,8 +307,8 @@ impl OpenerState {
             .send_modify(|states| drop(states.insert(disk_config.id, state)));
     }
 
-    /// Waits for a missing disk, and returns whether it appeared in time. On timeout, calls
-    /// `mark_lost_unless_misplaced`.
+    /// Waits up to `missing_disk_timeout` for a missing disk, and returns whether it appeared. If
+    /// it did not, marks it as lost, unless it is mounted in another disk's directory.
     async fn wait_for_disk_or_mark_lost(&self, disk_config: &DiskConfig) -> bool {
         if timeout(
             self.missing_disk_timeout,
@@ -346,9 +349,9 @@ impl OpenerState {
         }
     }
 
-    /// Opens a disk on its own thread, with no time limit while opening makes progress. If it makes
-    /// none for `hung_disk_timeout`, the disk is marked as lost. Such a disk is still served if it
-    /// opens later, since it may hold the last good copy of a shard.
+    /// Opens a disk on its own thread. There is no time limit as long as opening makes progress.
+    /// After `hung_disk_timeout` without progress, the disk is marked as lost. Such a disk is still
+    /// served if it opens later, since it may hold the last good copy of a shard.
     async fn open_in_thread(
         self: &Arc<Self>,
         disk_config: &DiskConfig,
@@ -415,7 +418,7 @@ impl OpenerState {
     }
 }
 
-/// Cancels opening when dropped.
+/// Cancels the opening of a disk when dropped.
 struct CancelOnDrop(Arc<Progress>);
 
 impl Drop for CancelOnDrop {

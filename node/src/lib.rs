@@ -1,11 +1,12 @@
 //! The storage node: shards on disk, and the shard service.
 //!
-//! To read the code, start at `service` for the handling of requests, and at [`store`] for the
-//! storage of shards. Only `disk` accesses files, only `store` knows their formats, and only
-//! `service` accepts requests from peers.
+//! The code that handles requests is in `service`, and the code that stores shards is in [`store`].
+//! Only `disk` accesses files, only `store` knows their formats, and only `service` accepts
+//! requests from peers.
 //!
-//! [`Node::start`] opens the disks, registers staging memory, listens, and serves gateways and
-//! repairing nodes until [`Node::shutdown`]. Background work is started separately:
+//! [`Node::start`] opens the disks, registers the memory that buffers shard transfers, and starts
+//! listening. The node then serves requests until [`Node::shutdown`]. Requests come from gateways,
+//! and from other nodes that are repairing shards. Background work is started separately:
 //!
 //! - `repair` rebuilds shards ([`Node::start_repair`]).
 //! - `collect` removes garbage ([`Node::start_gc`]).
@@ -143,8 +144,8 @@ impl Node {
     }
 
     /// Returns the disks that failed to open, with the reasons. Those that are marked as lost also
-    /// appear in [`Node::watch_poisoned_disks`]. The rest need to be mounted, or need a corrected
-    /// configuration and a restart.
+    /// appear in [`Node::watch_poisoned_disks`]. For each of the others, the operator must either
+    /// mount the disk, or correct the configuration and restart the node.
     pub fn unopened_disks(&self) -> Vec<(DiskId, String)> {
         let failed_disks = self
             .offline_disks()
@@ -206,9 +207,10 @@ impl Node {
         self.poisoned_disks.clone()
     }
 
-    /// Applies a newer cluster map; older maps are ignored. From then on, disks whose state in the
-    /// map is `out` are not served. A request that was made with an older map is rejected if the
-    /// changes since that map affect it (see `service::epoch_check`).
+    /// Applies a newer cluster map; older maps are ignored. From then on, the node does not serve
+    /// disks whose state in the map is `out`. It also rejects a request that is based on an older
+    /// map, if the map has since changed in a way that affects the request (see
+    /// `service::epoch_check`).
     pub fn set_map(&self, map: &Arc<ClusterMap>) {
         self.state.epoch_check.set_map(map);
     }
@@ -222,9 +224,9 @@ impl Node {
             .for_each(|store| store.set_feature_level(feature_level));
     }
 
-    /// Detects a reinitialized metadata service: returns a disk that has served this cluster before
-    /// but is missing from the service's cluster map. If there is such a disk, the node must not
-    /// register with that service, and must stop if it is already running.
+    /// Returns a disk that has served this cluster before, but is missing from the metadata
+    /// service's cluster map. Such a disk shows that the service was reinitialized. The node must
+    /// then not register with the service, and must stop if it is already running.
     pub async fn find_disk_unknown_to_metadata(
         &self,
         metadata: &Metadata,
@@ -288,8 +290,8 @@ impl Node {
 /// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// No disk can be opened. Holds the error of the first configured disk that is not merely
-    /// missing, or else that of the first disk.
+    /// No disk can be opened. Holds the error of the first configured disk that is present. If all
+    /// disks are missing, holds the first disk's error.
     #[error("failed to open disk {disk} in {}: {source}", dir.display())]
     Disk {
         disk: DiskId,
@@ -299,7 +301,7 @@ pub enum StartError {
     /// The configuration is invalid.
     #[error("{0}")]
     Config(&'static str),
-    /// Registering memory failed.
+    /// Failed to allocate and register the RDMA memory for shard transfers.
     #[error("failed to allocate registered memory for shard transfers: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     /// A listener for the cluster or for clients cannot be opened.

@@ -2,9 +2,11 @@
 //!
 //! A disk is read either directly from its directory, if its node is stopped, or through its node,
 //! if that node is waiting for the metadata service. Shards are read from whichever disk holds
-//! them, and up to four shards of a stripe may be missing. This module writes no shard records, and
-//! verifies everything that it reads: shards by their digests, and backup chunks with the cluster
-//! key.
+//! them, and up to four shards of a stripe may be missing. A "copy" is one shard as it is stored on
+//! one disk.
+//!
+//! This module writes no shards. It verifies shards by their digests, and authenticates backup
+//! chunks with the cluster key.
 
 mod discovery;
 mod nodes;
@@ -46,7 +48,7 @@ enum RecoverySourceError {
     Remote(FetchError),
 }
 
-/// A disk that can be read without metadata. All methods block.
+/// A local or remote disk that can be read without the metadata service. All methods block.
 trait RecoverySource: Send + Sync {
     fn id(&self) -> (NodeId, DiskId);
     /// Returns a page of about `limit` shard copies that follow `cursor`, in key order.
@@ -115,7 +117,7 @@ pub enum IncompleteBackup {
     /// The backup was interrupted, or is being removed.
     #[error("the metadata backup was never finished, or has been partly removed")]
     Unfinished,
-    /// The backup's catalogue cannot be read.
+    /// The backup's catalogue (the chunk that lists its other chunks) cannot be read.
     #[error("failed to read the metadata backup's catalogue (its list of chunks): {0}")]
     Catalogue(#[from] RecoveryError),
     /// Some chunks have too few shards on the available disks.
@@ -241,16 +243,17 @@ impl RecoveryDisks {
         })
     }
 
-    /// Returns the disk ids, the highest lease id and the highest backup number that appear on
-    /// these disks. This call blocks.
+    /// Returns the ids that are in use on these disks: the disk ids, the highest backup number, and
+    /// the highest gateway lease id in any stripe id. This call blocks.
     pub fn used_ids(&self) -> UsedIds {
         let mut used_ids = UsedIds::default();
         for source in &self.sources {
             used_ids.disks.push(source.id());
             let mut next_start_stripe = Some(StripeId::from_bytes([0; StripeId::BYTES]));
-            // Stripe ids are sorted by lease, and a backup uses its number as the lease id. Read
-            // one stripe per lease and skip to the next lease, since each may have millions of
-            // stripes.
+            // A stripe id contains the lease id of the gateway that wrote the stripe, or the backup
+            // number for a backup's stripe. Stripes with the same lease id are adjacent in key
+            // order, and there may be millions of them. Read only the first, and then skip to the
+            // next lease id.
             while let Some(start_stripe) = next_start_stripe.take()
                 && let Some(StoredCopy {
                     key: ShardKey { stripe, .. },
@@ -279,8 +282,8 @@ impl RecoveryDisks {
         used_ids
     }
 
-    /// Iterates over all shards except those of backups, in stripe order. If a disk's index cannot
-    /// be read, the error is logged and the rest of that disk is skipped.
+    /// Iterates over all shards except those of backups, in stripe order. If a disk's shard index
+    /// cannot be read, the error is logged and the rest of that disk is skipped.
     pub fn shards(&self) -> impl Iterator<Item = StoredShard> + '_ {
         let mut shards_per_disk: Vec<_> = self
             .sources
@@ -348,8 +351,8 @@ impl RecoveryDisks {
     }
 }
 
-/// Iterates over a disk's shard copies, starting at `start_stripe` and fetching `batch_size` copies
-/// at a time. If a page cannot be fetched, the error is logged and the iteration ends. Calls to
+/// Iterates over a disk's shard copies, starting at `start_stripe`. Fetches them in pages of
+/// `batch_size`. If a page cannot be fetched, the error is logged and the iteration ends. Calls to
 /// `next` block.
 fn copies_from(
     source: &dyn RecoverySource,

@@ -1,8 +1,12 @@
-//! A connection for fetching shards from another node. The other node writes each shard, with an
-//! RDMA WRITE, into memory granted for that request.
+//! A connection for fetching shards from another node. For each request, this node creates a grant:
+//! a temporary permission to write into one local buffer. The other node then writes the shard into
+//! that buffer with an RDMA WRITE.
 //!
-//! Invariants: received data is never read before its grant is sealed (revoked, so that the peer
-//! can no longer write), and a connection is not reused after a request on it has timed out.
+//! Invariants:
+//!
+//! - Received data is read only after its grant is sealed (revoked, so that the other node can no
+//!   longer write).
+//! - A connection is not reused after a request on it has timed out.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -19,8 +23,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Timeout for establishing the connection, and separately for receiving the other node's first
-/// message.
+/// Timeout for establishing the connection. The same timeout then applies again to receiving the
+/// other node's first message.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for requests that the other node serves from its own disks, without contacting further
 /// nodes. On expiry, the connection is abandoned.

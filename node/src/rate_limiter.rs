@@ -1,4 +1,4 @@
-//! Limits background work to a steady rate. The caller chooses the unit: bytes or shard copies.
+//! Limits background work to a steady rate. The caller chooses the unit, such as bytes or shards.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,8 +32,8 @@ impl RateLimiter {
         }
     }
 
-    /// Returns whether `count` more units would finish within `time_limit`, given the existing
-    /// reservations.
+    /// Returns whether `count` more units can be processed within `time_limit`, after the units
+    /// that earlier callers have already reserved.
     pub(crate) fn can_finish_within(&self, count: usize, time_limit: Duration) -> bool {
         let rate = self.units_per_second.load(Ordering::Relaxed);
         let required_ns = (count as u64)
@@ -47,8 +47,8 @@ impl RateLimiter {
             .is_none_or(|duration_ns| backlog + Duration::from_nanos(duration_ns) <= time_limit)
     }
 
-    /// Reserves `count` units and returns their start time, or `None` if unlimited. Later callers
-    /// wait until the time reserved for these units has passed.
+    /// Reserves time for `count` units. Returns when their processing may start, or `None` if the
+    /// rate is unlimited. Later callers wait until the reserved time has passed.
     fn reserve(&self, count: usize, now: Instant) -> Option<Instant> {
         let rate = self.units_per_second.load(Ordering::Relaxed);
         let duration_ns = (count as u64)

@@ -1,15 +1,14 @@
-//! Pages through the rows of the stripe table that this node needs, such as those with a shard on
-//! one of its disks, across all metadata groups.
+//! Pages through selected rows of the stripe table, across all metadata groups. A *selector* picks
+//! the rows that this node needs, such as those with a shard on one of its disks.
 
 use tenfour_metadata_client::api::index::{StripePage, StripeSelector};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
-/// Rows per page.
 const ROWS_PER_PAGE: u32 = 512;
-/// With up to this many placement groups selected, a query by selector is always preferred to a
-/// full scan, even if they are most of the cluster's placement groups.
+/// If at most this many placement groups are selected, a query by selector is always preferred to a
+/// full scan. This holds even if they are most of the cluster's placement groups.
 const CHEAP_QUERY_PLACEMENT_GROUPS_MAX: usize = 256;
 
 /// Failure to fetch stripe rows.
@@ -50,9 +49,9 @@ pub(crate) async fn fetch_row(
 }
 
 /// Returns whether a full scan is cheaper for the metadata service than a query by selector. To
-/// build each page, a query by selector reads index entries from every selected placement group,
-/// and keeps only the lowest stripe ids. With many groups selected, it discards thousands of
-/// entries per page.
+/// build each page, a query by selector reads secondary index entries from every selected placement
+/// group, and keeps only the lowest stripe ids. With many placement groups selected, it discards
+/// thousands of entries per page.
 fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize) -> bool {
     let selected_group_count = selectors
         .iter()
@@ -124,8 +123,9 @@ impl RowScan {
         Ok(None)
     }
 
-    /// Returns the metadata group to scan next. At the end of the scan, starts over if a group was
-    /// split in the meantime: a row that moved to the new group may have been missed.
+    /// Returns the metadata group to scan next. If a metadata group was split during the scan, the
+    /// scan starts over when it reaches the end: it may have missed a row that moved to the new
+    /// group.
     fn next_meta_group(&mut self) -> Option<MetaGroupId> {
         if self.remaining_meta_groups.is_empty() && !self.selectors.is_empty() {
             let current_groups = self.metadata.index_groups();
@@ -252,8 +252,8 @@ mod tests {
         }
     }
 
-    /// Puts a single-stripe object into each placement group. In even-numbered groups, the stripe
-    /// has an override that places shard 3 on disk 77.
+    /// Puts a single-stripe object into each placement group. In even-numbered placement groups,
+    /// the stripe has an override that places shard 3 on disk 77.
     async fn put_object_per_placement_group(metadata: &Metadata, group_count: u32) {
         let name = BucketName::new("bucket").unwrap();
         let create_bucket = ClusterCommand::CreateBucket {

@@ -2,9 +2,9 @@
 //!
 //! The usable capacity is less than the total free space. A stripe has one shard on each of 14
 //! nodes, so the nodes with the least free space set the limit. As nodes fill up, new stripes are
-//! spread over the remaining nodes and tolerate fewer node failures. Once the tolerance of new
-//! stripes would fall below [`min_node_tolerance`], PUTs are rejected even if some nodes still have
-//! space.
+//! spread over fewer nodes. This lowers their *tolerance*: the number of node failures that a
+//! stripe survives. Once the tolerance of new stripes would fall below [`min_node_tolerance`], PUTs
+//! are rejected even if some nodes still have space.
 
 use crate::redundancy::{min_node_tolerance, tolerance_with_even_spread};
 use crate::tolerance::Tolerance;
@@ -52,9 +52,9 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapac
         max_tolerance.disks,
         min_tolerance.disks,
     );
-    // The node estimate ignores the limit on a stripe's shards per disk, and the disk estimate
-    // ignores the limit per node. Check both limits together, since the disks with free space may
-    // all be in one node.
+    // The node estimate ignores how many shards of a stripe one disk may hold. The disk estimate
+    // ignores how many one node may hold. Check both limits together, since the disks with free
+    // space may all be in one node.
     let stripes_fit = |bytes_per_shard: u64| {
         let bytes_for_shards = |shards: usize| bytes_per_shard.saturating_mul(shards as u64);
         let usable_node_bytes = |disk_free_bytes: &Vec<u64>| {
@@ -82,9 +82,10 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapac
     }
 }
 
-/// Returns the usable capacity, given the free bytes of each failure domain (node or disk). In the
-/// result, `bytes_at_full_tolerance` is what fits while stripes tolerate `max_tolerance` failures, and
-/// `shard_bytes` is what fits while they tolerate at least `min_tolerance`.
+/// Returns the usable capacity, given the free bytes of each failure domain (node or disk).
+///
+/// In the result, `bytes_at_full_tolerance` is what fits while stripes tolerate `max_tolerance`
+/// failures. `shard_bytes` is what fits while they tolerate at least `min_tolerance`.
 fn capacity_for_tolerances(
     free_bytes: &[u64],
     shape: Shape,
@@ -103,9 +104,9 @@ fn capacity_for_tolerances(
         if tolerance_with_even_spread(remaining.len(), shape) >= max_tolerance {
             free_capacity.bytes_at_full_tolerance = free_capacity.shard_bytes;
         }
-        // Remove the failure domains that are now full. With fewer domains than shards, that is the
-        // last one. Otherwise `fill_with_stripes` ran until fewer domains than shards had space, so
-        // keep one domain fewer than there are shards.
+        // Drop the failure domains that are now full; they sort last. If there were more domains
+        // than a stripe has shards, filling continued until at most `total_shards - 1` had space.
+        // Otherwise it stopped when the first domain became full.
         remaining.truncate((remaining.len() - 1).min(shape.total_shards() - 1));
     }
     free_capacity
@@ -121,9 +122,10 @@ fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
 }
 
 /// Simulates writing as many evenly spread stripes as fit, and returns the bytes used. Each stripe
-/// spans all nodes, or one node per shard if there are more nodes than shards. `remaining` holds
-/// each node's free bytes, and is reduced by the bytes used. It must be sorted in descending order,
-/// and is sorted again on return.
+/// spans all nodes. If there are more nodes than shards, it uses one node per shard instead.
+///
+/// `remaining` holds each node's free bytes, and is reduced by the bytes used. It must be sorted in
+/// descending order, and is sorted again on return.
 fn fill_with_stripes(remaining: &mut [u64], shape: Shape) -> u64 {
     let (base_shards, nodes_with_extra) = shards_per_node(remaining.len(), shape);
     let (max_free_bytes, min_free_bytes) = (
@@ -133,9 +135,9 @@ fn fill_with_stripes(remaining: &mut [u64], shape: Shape) -> u64 {
     let total_free_bytes = remaining
         .iter()
         .fold(0, |sum: u64, free_bytes| sum.saturating_add(*free_bytes));
-    // Every node stores `base_shards` shards of each stripe, and may store one extra.
-    // `bytes_per_shard` is the size of one shard summed over all stripes. This closure returns the
-    // bytes that a node can store as extra shards while keeping `water_level` bytes free.
+    // Every node stores `base_shards` shards of each stripe, and may store one extra. Treat all the
+    // stripes as one large stripe whose shards have `bytes_per_shard` bytes. This closure returns
+    // the bytes that a node can store as extra shards while it keeps `water_level` bytes free.
     let extra_shard_bytes = |free_bytes: u64, bytes_per_shard: u64, water_level: u64| {
         u128::from(
             free_bytes
@@ -156,8 +158,8 @@ fn fill_with_stripes(remaining: &mut [u64], shape: Shape) -> u64 {
     let bytes_per_shard = max_satisfying(bytes_per_shard_max, |bytes_per_shard| {
         extra_shards_fit(bytes_per_shard, 0)
     });
-    // The extra shards go to the nodes with the most free space, which evens out the nodes' free
-    // space.
+    // Find the most free space that nodes can keep while the extra shards still fit. The extra
+    // shards then go to the emptiest nodes, which evens out the free space.
     let water_level = max_satisfying(max_free_bytes, |water_level| {
         extra_shards_fit(bytes_per_shard, water_level)
     });

@@ -1,5 +1,5 @@
-//! A gateway's placement choices for one stripe: its placement group, and substitutes for
-//! unavailable disks.
+//! A gateway's placement choices for one stripe: its placement group (an ordered list of 14 disks,
+//! one per shard), and substitutes for unavailable disks.
 //!
 //! Nothing here blocks or does I/O. The cluster map determines which disks are usable, and the
 //! caller excludes disks that have just failed.
@@ -45,9 +45,9 @@ impl ClusterMap {
         best_group.map(|(_, group)| group)
     }
 
-    /// For a stripe placed on `disks`, returns the shards that exceed their node's even share.
-    /// Moving those shards elsewhere spreads the stripe as evenly as possible over the nodes with
-    /// free space. Such shards exist while placement group slots are still moving to new nodes.
+    /// Returns the shards of a stripe on `disks` that exceed their node's even share. Moving those
+    /// shards elsewhere spreads the stripe as evenly as possible over the nodes with free space.
+    /// Such shards exist after nodes were added, until the placement groups have been rebalanced.
     pub fn overcrowded_shards(
         &self,
         disks: &[DiskId; TOTAL_SHARDS],
@@ -85,15 +85,16 @@ impl ClusterMap {
             .collect()
     }
 
-    /// Chooses a substitute disk for each shard in `shards_to_place`, given that the stripe's other
-    /// shards are on `other_disks`. Each shard goes to the available disk that spreads the stripe
-    /// most evenly: over nodes first, then racks, then disks. Ties are broken at random, in
-    /// proportion to the disk's weight times its `free_fraction`, which is a relative measure of
-    /// its free space.
+    /// Chooses a substitute disk for each shard in `shards_to_place`. Returns `None` if no disk is
+    /// available.
     ///
-    /// A disk for which `free_fraction` returns 0 is never chosen. Returns `None` if no disk is
-    /// available. `other_disks` may also include disks on which a shard may or may not have been
-    /// stored, so that their nodes are avoided too.
+    /// Each shard goes to the disk that spreads the stripe most evenly: over nodes first, then
+    /// racks, then disks. Ties are broken at random, in proportion to the disk's weight times its
+    /// `free_fraction` (a relative measure of free space). A disk whose `free_fraction` is 0 is
+    /// never chosen.
+    ///
+    /// `other_disks` hold the stripe's other shards. The caller may add disks on which a write had
+    /// an unknown outcome, so that their nodes are avoided too.
     pub fn choose_substitutes(
         &self,
         other_disks: &[DiskId],

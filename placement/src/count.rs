@@ -4,8 +4,8 @@ use tenfour_types::Level;
 use tenfour_types::level::MANY_PLACEMENT_GROUPS_LEVEL;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// Minimum number of placement group slots per disk, so that a disk's share of the data can be
-/// adjusted in steps of one percent.
+/// Minimum number of slots per disk, so that a disk's share of the data can be adjusted in steps of
+/// one percent. A slot is one of the 14 shard positions of a placement group.
 const SLOTS_PER_DISK_MIN: usize = 100;
 const GROUPS_MIN: usize = 64;
 const DEFAULT_GROUPS_MAX: usize = 8192;
@@ -13,8 +13,9 @@ const DEFAULT_GROUPS_MAX: usize = 8192;
 const LEGACY_GROUPS_MAX: usize = 16_384;
 /// Maximum number of placement groups at feature level [`MANY_PLACEMENT_GROUPS_LEVEL`] or later.
 const EXTENDED_GROUPS_MAX: usize = 131_072;
-/// Group counts above `LEGACY_GROUPS_MAX` are rounded up to a multiple of this number. Rounding to
-/// a power of two would needlessly enlarge the cluster map, which every process keeps in memory.
+/// Group counts above `LEGACY_GROUPS_MAX` are rounded up to a multiple of this number, instead of
+/// to a power of two. A power of two would needlessly enlarge the cluster map, which every process
+/// keeps in memory.
 const EXTENDED_GROUPS_STEP: usize = 1024;
 
 /// Returns the default number of placement groups for a new cluster: a power of two from 64 to
@@ -24,11 +25,11 @@ pub fn default_group_count(disk_count: usize) -> usize {
 }
 
 /// Like `default_group_count`, but allows up to [`group_count_max`] groups. Callers must send the
-/// result to the metadata service as an explicit group count. The default cannot be changed to this
-/// value, because metadata replicas of all releases must compute the same default.
+/// result to the metadata service as an explicit group count. `default_group_count` itself cannot
+/// change, because metadata replicas of all releases must compute the same default.
 ///
-/// A lost disk is rebuilt by as many disks as it had placement group slots. If the group count
-/// stayed fixed, adding nodes would leave fewer slots per disk and make rebuilds slower.
+/// The count grows with the cluster to keep rebuilds fast. Each slot of a lost disk is rebuilt on
+/// one other disk, so fewer slots per disk mean less parallelism.
 pub fn recommended_group_count(disk_count: usize, feature_level: Level) -> usize {
     let count = disk_count
         .saturating_mul(SLOTS_PER_DISK_MIN)

@@ -1,9 +1,9 @@
 //! Deltas between cluster maps. A delta is usually tiny compared with a map of thousands of disks.
 //!
 //! Invariant: [`MapDelta::apply`] returns exactly the later map, byte for byte, or an error. The
-//! epoch is not enough to identify the base map, because two different maps can have the same epoch
-//! after a metadata restore. A checksum therefore detects a delta that was applied to the wrong
-//! map.
+//! epoch alone does not identify the earlier (base) map: after a metadata restore, two different
+//! maps can have the same epoch. A delta therefore includes a checksum of the later map, which
+//! fails if the delta was applied to the wrong base.
 
 use crate::hash_numbers;
 use crate::map::{ClusterMap, Disk, Node, PlacementGroup, Slot};
@@ -23,7 +23,8 @@ pub struct MapDelta {
     disks: BTreeMap<DiskId, Option<Disk>>,
     /// Number of placement groups in the later map.
     group_count: u32,
-    /// Placement group slots that are new or changed, ordered by group and shard index.
+    /// New or changed slots, ordered by placement group and shard index. A slot assigns one shard
+    /// index of a placement group to a disk.
     slots: Vec<ChangedSlot>,
     /// Checksum of the later map.
     checksum: u64,
@@ -49,7 +50,7 @@ pub enum DeltaError {
 
 impl MapDelta {
     /// Computes the delta from `old_map` to `new_map`. A delta cannot express a change of
-    /// `node_losses`. If the maps differ in that field, applying the delta fails with
+    /// `target_node_tolerance`. If the maps differ in that field, applying the delta fails with
     /// `ChecksumMismatch`.
     pub fn between(old_map: &ClusterMap, new_map: &ClusterMap) -> Self {
         let mut slots: Vec<ChangedSlot> = Vec::new();

@@ -2,8 +2,8 @@
 //! the encoding must stay compatible with every feature level.
 //!
 //! The short encoding of feature levels 1 to 3 has four values: the epoch, the nodes, the disks and
-//! the groups. If `node_losses` is not 0, the extended encoding is used: [`EXTENDED_FORMAT_MARKER`]
-//! and `node_losses`, followed by those four values.
+//! the placement groups. If `target_node_tolerance` is not 0, the extended encoding is used:
+//! [`EXTENDED_FORMAT_MARKER`] and `target_node_tolerance`, followed by those four values.
 
 use crate::map::ClusterMap;
 use serde::de::{Error, SeqAccess, Visitor};

@@ -103,8 +103,9 @@ fn stripe(map: &ClusterMap, group: PlacementGroupId) -> StripeRow {
     }
 }
 
-/// Checks that `rebalance` assigns every slot to an eligible disk, if one exists, and that `reassign_lost_slots`
-/// and `next_moves` are consistent with `rebalance`.
+/// Checks that `rebalance` assigns every slot to an eligible disk, if one exists. Also checks that
+/// `reassign_lost_slots` moves slots only to eligible disks, and that `next_moves` agrees with
+/// `rebalance`.
 fn check_replan(map: &ClusterMap) {
     let groups = rebalance(&map.groups, map);
     assert_eq!(groups.len(), map.groups.len());

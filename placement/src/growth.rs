@@ -1,5 +1,6 @@
-//! Gradual rebalancing after changes that lose no data. Placement group slots move a few at a time,
-//! so that repair traffic never floods the cluster.
+//! Gradual rebalancing after changes that lose no data. A *slot* assigns one shard index of a
+//! placement group to a disk. Slots move a few at a time, so that copying their shards never floods
+//! the cluster.
 //!
 //! The slots of lost disks are reassigned immediately ([`crate::reassign_lost_slots`]). For all other changes
 //! (new or draining disks, new weights or racks), [`rebalance`] computes the final placement, and
@@ -29,10 +30,9 @@ use tenfour_types::{DiskId, NodeId};
 
 /// Lower bound on the default limit of concurrent slot moves.
 const CONCURRENT_MOVES_MIN: usize = 256;
-/// By default, the number of slots that may be moving at once is the total number of slots divided
-/// by this.
+/// By default, at most one slot in this many may be moving at once.
 const CONCURRENT_MOVES_DIVISOR: usize = 32;
-/// `moves_beyond_limit` returns about as many moves as the concurrency limit divided by this.
+/// `moves_beyond_limit` returns about `max_concurrent / EXTRA_MOVES_DIVISOR` moves.
 const EXTRA_MOVES_DIVISOR: usize = 8;
 
 /// The moves still needed to balance the map.
@@ -198,8 +198,8 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
 }
 
 /// Returns the placement groups after a node that was marked out comes back with its shards. A slot
-/// that moved off the node, but has not been rebuilt elsewhere yet, is moved back. The slot stays
-/// where it is if moving it back would spread its group over fewer failure domains.
+/// that was moved off the node moves back, unless its shards have already been rebuilt elsewhere.
+/// It also stays if moving it back would spread its group over fewer failure domains.
 pub fn move_slots_back_to_node(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
     let is_on_node = |id: &_| {

@@ -2,14 +2,19 @@
 //!
 //! Start at [`ClusterMap`] in `map`; `choose` and `plan` hold the main algorithms.
 //!
-//! A placement group is a *row* of the placement table (not to be confused with a stripe's row in
-//! the stripe table). It has 14 *slots*, and slot *i* names the disk that stores shard *i* of each
-//! of the group's stripes. This crate computes the initial rows ([`plan`]). It updates the rows
-//! when disks are lost ([`reassign_lost_slots`]), and when disks are added or removed ([`rebalance`], or step by
-//! step with [`next_moves`]). It also chooses the placement group for a new stripe
-//! ([`ClusterMap::choose_group`]), substitutes for unavailable disks ([`ClusterMap::choose_substitutes`]),
-//! and the disks from which to read a shard ([`ClusterMap::shard_locations`]). Map changes are sent as
-//! [`MapDelta`]s. A small cluster writes *shortened* stripes, which have fewer than 10 data shards
+//! The *placement table* has one *row* per placement group. (The stripe table also has rows, one
+//! per stripe; the two are unrelated.) A row has 14 *slots*. Slot *i* names the disk that stores
+//! shard *i* of each of the group's stripes.
+//!
+//! This crate computes the initial rows ([`plan`]). It updates the rows when disks are lost
+//! ([`reassign_lost_slots`]), and when disks are added or removed ([`rebalance`], or step by step
+//! with [`next_moves`]). Map changes are sent as [`MapDelta`]s.
+//!
+//! For a single stripe, the crate chooses the placement group ([`ClusterMap::choose_group`]) and
+//! replacements for unavailable disks ([`ClusterMap::choose_substitutes`]). It also lists the disks
+//! from which to read a shard ([`ClusterMap::shard_locations`]).
+//!
+//! A small cluster writes *shortened* stripes, which have fewer than 10 data shards
 //! ([`ClusterMap::shape`]). A shortened stripe uses only some of its row's slots; the shards that
 //! it does not store are *omitted*.
 //!
@@ -53,7 +58,7 @@ pub use redundancy::{Redundancy, min_node_tolerance, node_tolerance, tolerance_w
 pub use shape::{NODE_LOSSES_DEFAULT, NODE_LOSSES_MAX, widest_shape};
 pub use tolerance::Tolerance;
 
-/// Hashes a few numbers with the `SplitMix64` finalizer. The result is the same on every machine.
+/// Hashes a few numbers with the splitmix64 finalizer. The result is the same on every machine.
 pub(crate) fn hash_numbers(numbers: &[u64]) -> u64 {
     numbers
         .iter()

@@ -18,8 +18,9 @@ pub struct ClusterMap {
     pub disks: BTreeMap<DiskId, Disk>,
     /// The placement groups, indexed by id.
     pub groups: Vec<PlacementGroup>,
-    /// The number of node losses that new stripes should survive. A small cluster shortens its
-    /// stripes to reach this number. Always 0 below feature level 4, where every stripe is 10+4.
+    /// The number of node losses that new stripes should survive. To reach this number, a small
+    /// cluster writes stripes with fewer than 10 data shards (shortened stripes). Always 0 below
+    /// feature level 4, where every stripe is 10+4.
     pub target_node_tolerance: u8,
 }
 
@@ -42,10 +43,10 @@ pub struct Node {
 pub enum NodeState {
     /// Sending heartbeats.
     Up,
-    /// Not responding. The node gets no requests, but keeps its placement group slots, since it is
-    /// expected to return.
+    /// Not responding. The node gets no requests, but its disks stay in their placement groups,
+    /// since it is expected to return.
     Down,
-    /// Taken out of the cluster; its slots move elsewhere.
+    /// Taken out of the cluster. Its placement group slots (see [`Slot`]) move to other nodes.
     Out,
 }
 
@@ -72,7 +73,7 @@ pub enum DiskState {
     /// Being emptied. The disk still serves its shards but gets no new slots, and its slots move
     /// elsewhere a few at a time.
     Draining,
-    /// Newly added, and not yet used for placement, so the disk has no placement group slots.
+    /// Newly added, and held back from placement: the disk has no placement group slots yet.
     Held,
 }
 
@@ -103,8 +104,8 @@ pub struct Slot {
     /// first.
     pub disk: DiskId,
     /// The disks that held this slot before it moved, most recent first, including lost disks. They
-    /// may still hold the slot's shards. A non-empty list means that the move is still in progress;
-    /// the list is cleared once repair reports that all the slot's shards are on `disk`.
+    /// may still hold the slot's shards. A non-empty list means that the move is still in progress.
+    /// The list is cleared once repair reports that all the slot's shards are on `disk`.
     pub sources: Vec<DiskId>,
 }
 
@@ -153,10 +154,12 @@ impl ClusterMap {
         self.groups.get(group_id.0 as usize)
     }
 
-    /// Returns the disks on which a shard may be found, best first: the stripe's override if there
-    /// is one, otherwise the slot's current disk followed by its previous disks. The disks may be
-    /// unusable; poisoned disks come last. Returns no disks for a shard that a shortened stripe
-    /// omits.
+    /// Returns the disks on which a shard may be found, best first. If the stripe's row records a
+    /// disk for this shard (an override), that is the only result. Otherwise the result is the
+    /// slot's current disk, followed by its previous disks.
+    ///
+    /// The disks may be unusable; poisoned disks come last. Returns no disks for a shard that a
+    /// shortened stripe omits.
     pub fn shard_locations(
         &self,
         row: &StripeRow,
@@ -179,8 +182,8 @@ impl ClusterMap {
             .chain(lost_disks)
     }
 
-    /// Returns a shard's home: the disk of its slot, ignoring overrides. Returns `None` for a shard
-    /// that a shortened stripe omits.
+    /// Returns the disk that the placement group assigns to a shard, even if the shard is stored
+    /// elsewhere. Returns `None` for a shard that a shortened stripe omits.
     pub fn home_disk_of(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
         self.placement_group(row.group)
             .filter(|_| row.shape().stores(index))
@@ -195,10 +198,12 @@ impl ClusterMap {
             .is_some_and(|disk| disk.state == DiskState::Poisoned)
     }
 
-    /// Returns the disk to count as holding a slot's shards: its most recent previous disk while
-    /// the slot is moving, and otherwise its current disk. Returns `None` unless the current disk
-    /// and all previous disks are usable, because new shards are only on the current disk, and
-    /// older shards may be on any of the previous ones.
+    /// Returns the disk to count as holding a slot's shards when computing redundancy. While the
+    /// slot is moving, this is its most recent previous disk; otherwise it is the current disk.
+    ///
+    /// Returns `None` unless the current disk and all previous disks are usable. All of them are
+    /// needed: new shards are only on the current disk, and older shards may be on any previous
+    /// one.
     pub fn guaranteed_holder(&self, slot: &Slot) -> Option<DiskId> {
         let mut candidates = std::iter::once(&slot.disk).chain(&slot.sources);
         let holder = slot.sources.first().unwrap_or(&slot.disk);

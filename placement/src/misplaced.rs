@@ -1,5 +1,6 @@
-//! Decides which misplaced shards may stay where they are, and which should move. A shard is
-//! misplaced if it is not on its home disk, which is the disk of its placement group slot.
+//! Decides which misplaced shards may stay where they are, and which should move. A shard's *home
+//! disk* is the disk of its placement group slot. A shard on any other disk is *misplaced*, and its
+//! stripe's row records that disk as an *override*.
 //!
 //! A misplaced shard moves back to its home disk as soon as that disk has space. Until then, many
 //! shards of one stripe may be concentrated on a few nodes, where they can be lost together.
@@ -11,10 +12,12 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, NodeId, Override, ShardIndex, StripeRow};
 
 impl ClusterMap {
-    /// Whether a misplaced shard should stay where it is. It stays if its current disk still
-    /// accepts shards, and moving all of the stripe's shards to their home disks would lower its
-    /// node loss tolerance below both its current tolerance and the tolerance that placement groups
-    /// will have after rebalancing. This can happen while slots are moving to new nodes.
+    /// Whether a misplaced shard should stay where it is, because the stripe would survive fewer
+    /// node losses with all its shards at home. This can happen while slots are moving to new
+    /// nodes.
+    ///
+    /// The shard stays only if its current disk still accepts shards. The tolerance at home must
+    /// also be lower than the tolerance that placement groups will have after rebalancing.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
         if !row
             .override_for(index)
@@ -72,8 +75,8 @@ impl ClusterMap {
     }
 
     /// Returns new disks for misplaced shards that cannot return to their home disks. The result is
-    /// empty unless the moves reduce the stripe's number of missing shards, or let the stripe
-    /// survive more node losses. It is deterministic for a given map and `has_space`.
+    /// empty unless the moves leave the stripe with fewer missing shards, or let it survive more
+    /// node losses. The same map and `has_space` always give the same result.
     pub fn plan_misplaced_shard_moves(
         &self,
         row: &StripeRow,

@@ -1,4 +1,4 @@
-//! Compares two tables of placement groups.
+//! Finds the shard assignments (slots) that differ between two versions of the placement groups.
 
 use crate::map::PlacementGroup;
 use tenfour_types::{DiskId, PlacementGroupId, ShardIndex};

@@ -1,5 +1,6 @@
-//! Plans the rows of the placement table (one row of 14 slots per placement group), and updates
-//! them when disks are added or removed.
+//! Plans the placement table, and updates it when disks are added or removed. The table has one
+//! *row* per placement group. A row has 14 *slots*, and each slot names the disk for one shard
+//! index.
 //!
 //! The same three steps compute an initial plan and a change. In an initial plan all slots are
 //! vacant. In a change, only the slots of removed disks are vacant.
@@ -14,8 +15,9 @@
 //! Third, *balance*: slots move from more loaded to less loaded disks without narrowing any row. If
 //! no single move is possible, a short chain of moves through other disks is used.
 //!
-//! If stripes are shortened, they use only some slots of a row. A fourth step, *arrange*, then
-//! swaps disks within each row, so that the slots in use get the most widely spread disks.
+//! Stripes with fewer than 10 data shards (*shortened* stripes) use only some slots of a row. For
+//! them, a fourth step, *arrange*, swaps disks within each row, so that the slots in use get the
+//! most widely spread disks.
 //!
 //! The draw is a hash of group and disk, as in rendezvous hashing. Each disk therefore shares rows
 //! with many other disks, and rebuilding it reads from all of them. A row's width takes priority
@@ -31,7 +33,7 @@ use std::collections::BTreeSet;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, Shape, ShardIndex};
 
-/// A slot that has this many previous disks ([`Slot::sources`]) is no longer moved just to improve
+/// Once a slot has this many previous disks ([`Slot::sources`]), it no longer moves just to improve
 /// balance.
 const MOVABLE_SLOT_SOURCES_MAX: usize = 4;
 /// Loads within 1/16 of each other count as balanced. Exact balance could take nearly 50% more
@@ -329,9 +331,10 @@ impl<'a> PlacementTable<'a> {
 
     /// Swaps disks between the slots that a shortened stripe uses and the slots that it omits, as
     /// long as a swap spreads the stored shards more widely. The row keeps the same set of disks,
-    /// so its width and the disks' loads do not change. Among equally good swaps, prefers slots
-    /// that are already moving, and especially a used slot that is already moving, because only
-    /// moves of used slots copy data.
+    /// so its width and the disks' loads do not change.
+    ///
+    /// Among equally good swaps, prefers slots that this plan already moves. The used slot matters
+    /// most, because only moves of used slots copy data.
     fn arrange_for_shortened_stripes(&mut self, group_index: usize, shape: Shape) {
         if shape == Shape::FULL {
             return;
@@ -416,7 +419,7 @@ impl<'a> PlacementTable<'a> {
     }
 
     /// Finds the shortest chain of slot moves that takes one slot off `source` and improves the
-    /// balance without narrowing any row. Each move is in a different row. Returns an empty path if
+    /// balance without narrowing any row. Each move is in a different row. The result is empty if
     /// there is no such chain.
     fn find_balancing_move_chain(
         &self,
@@ -579,9 +582,8 @@ fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
     )
 }
 
-/// Returns the chain of slot moves from disk `source` to disk `end`. Returns an empty path if two
-/// moves are in the same row: each move was checked separately, so together they could narrow the
-/// row.
+/// Returns the chain of slot moves from `source` to `end`. The result is empty if two moves are in
+/// the same row: each move was checked separately, so together they could narrow the row.
 fn trace_path(
     source: usize,
     end: usize,

@@ -1,18 +1,19 @@
-//! Ranks disks by load, so that filling a row of the placement table (one placement group) does not
-//! scan all disks for each slot. A disk is *open* if it may get new slots.
+//! Ranks disks by load, so that filling a row of the placement table does not scan all disks for
+//! each slot. A *row* is one placement group, and a *slot* is the disk assignment of one of its
+//! shards. A disk is *open* if it may get new slots.
 //!
-//! Invariant: [`DiskRanking::next`] returns either `None` or the disk that a full scan of the
-//! open disks would choose: the least crowded, then the least loaded, then the one with the lowest
-//! pseudo-random draw.
+//! Invariant: [`DiskRanking::next`] returns either `None` or the disk that a full scan of the open
+//! disks would choose. That is the least crowded disk: the one whose node and rack hold the fewest
+//! of the row's shards. Ties go to the least loaded disk, then to the lowest *draw* (a hash of
+//! placement group and disk).
 
 use crate::spread::{FailureDomains, ShardCounts};
 use crate::{hash_combine, hash_numbers};
 use std::collections::BTreeMap;
 use tenfour_types::DiskId;
 
-/// Approximate number of candidate disks selected per row. The number is large enough that the
-/// candidates almost always include a disk in one of the racks that hold the fewest of the row's
-/// shards.
+/// Approximate number of candidate disks selected per row. With this many, there is almost always a
+/// candidate in one of the least crowded racks.
 const CANDIDATES_PER_ROW: usize = 64;
 
 /// The open disks ordered by load, and the best candidates for the row that is being filled.
@@ -57,7 +58,7 @@ impl<'a> DiskRanking<'a> {
         same_load_disks.push((disk.id, disk_index as u32));
     }
 
-    /// Records that an open disk has gained one slot. `previous_slot_count` is its previous number of slots.
+    /// Records that an open disk has gained one slot.
     pub(crate) fn add_slot(&mut self, disk_index: usize, previous_slot_count: u64) {
         let old_load =
             load_with_one_more_slot(previous_slot_count, self.domains.disks[disk_index].weight);

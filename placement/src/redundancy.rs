@@ -2,16 +2,17 @@
 //! more nodes may fail.
 //!
 //! The map records the state of disks, not of shards, so undetected shard damage is not counted.
-//! While a placement group slot is moving, its shard may be on the slot's new disk or on a previous
-//! disk. The shard then counts as available only if all those disks are usable.
+//! While a placement group moves a shard to a new disk, the shard may be on the new disk or on a
+//! previous one. The shard then counts as available only if all those disks are usable.
 
 use crate::map::ClusterMap;
 use std::collections::BTreeMap;
 
 use tenfour_types::{DiskId, NodeId, Shape, ShardIndex, StripeRow};
 
-/// Number of node losses, and of disk losses, that a new stripe must survive regardless of how many
-/// disks are full. A cluster that is too small to provide this tolerance uses a lower minimum.
+/// Number of node losses that a new stripe must survive, however many disks are full. The same
+/// minimum applies to disk losses. A cluster that is too small to provide this tolerance uses a
+/// lower minimum.
 pub(crate) const MIN_TOLERANCE_WHEN_FULL: usize = 2;
 
 /// The redundancy of one stripe.
@@ -21,8 +22,8 @@ pub struct Redundancy {
     pub missing_count: usize,
     /// Number of shards that are not on the disk that their placement group assigns.
     pub misplaced_count: usize,
-    /// How many more nodes may fail, whichever they are, without making the stripe unreadable.
-    /// `None` if the stripe is already unreadable.
+    /// Number of further node failures that the stripe survives in the worst case. `None` if the
+    /// stripe is already unreadable.
     pub node_tolerance: Option<usize>,
 }
 
@@ -58,8 +59,8 @@ impl ClusterMap {
     }
 }
 
-/// Returns how many arbitrary nodes a stripe can lose, given the node of each shard. `None` if
-/// too few shards are left to read it.
+/// Returns how many node losses a stripe survives in the worst case, given the node of each shard.
+/// `None` if too few shards are left to read the stripe.
 pub fn node_tolerance(shard_nodes: impl Iterator<Item = NodeId>, shape: Shape) -> Option<usize> {
     losses_survived(shard_nodes, shape)
 }
@@ -94,9 +95,9 @@ pub fn tolerance_with_even_spread(node_count: usize, shape: Shape) -> usize {
     node_tolerance(holders.map(|node| NodeId(node as u32)), shape).unwrap_or(0)
 }
 
-/// Returns the minimum number of node losses that a new stripe must survive when `nodes_up`
-/// nodes are up, including full nodes. A write is rejected if full disks would push the stripe's
-/// tolerance below this minimum.
+/// Returns the minimum number of node losses that a new stripe must survive. `nodes_up` includes
+/// nodes that are full. A write is rejected if full disks would push the stripe's tolerance below
+/// this minimum.
 pub fn min_node_tolerance(nodes_up: usize, shape: Shape) -> usize {
     tolerance_with_even_spread(nodes_up, shape).min(MIN_TOLERANCE_WHEN_FULL)
 }

@@ -1,5 +1,5 @@
-//! Chooses the shape (k+4) of a cluster's new stripes from its number of nodes. A wider shape has
-//! more data shards.
+//! Chooses the shape of a cluster's new stripes from its number of nodes. A shape is k data shards
+//! plus 4 parity shards; a *wider* shape has more data shards.
 
 use crate::map::{ClusterMap, DiskState, NodeState};
 use crate::redundancy::tolerance_with_even_spread;
@@ -10,16 +10,16 @@ use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 
 /// Default value of [`ClusterMap::target_node_tolerance`].
 pub const NODE_LOSSES_DEFAULT: u8 = 1;
-/// Maximum value of [`ClusterMap::target_node_tolerance`]. A higher value could make a cluster write 1+4
-/// stripes, which hold only 1 MiB each. A 5 GiB PUT would then have too many stripe table rows for
-/// one metadata command.
+/// Maximum value of [`ClusterMap::target_node_tolerance`]. A higher value could make a cluster
+/// write 1+4 stripes, which hold only 1 MiB each. A 5 GiB PUT would then have too many stripes to
+/// commit in one metadata command.
 pub const NODE_LOSSES_MAX: u8 = 2;
 /// With at least this many nodes, full 10+4 stripes survive [`NODE_LOSSES_MAX`] node losses.
 const NODES_FOR_FULL_SHAPE: usize = TOTAL_SHARDS.div_ceil(PARITY_SHARDS / NODE_LOSSES_MAX as usize);
 
-/// Returns the shape with the most data shards that survives the loss of `node_losses` out of
-/// `node_count` nodes. If the cluster has no more than `node_losses` nodes, the shape survives the
-/// loss of all but one node.
+/// Returns the shape with the most data shards that survives `node_losses` node losses in a cluster
+/// of `node_count` nodes. If the cluster is too small for that, the shape survives the loss of all
+/// but one node.
 pub fn widest_shape(node_count: usize, node_losses: u8) -> Shape {
     let losses = usize::from(node_losses.min(NODE_LOSSES_MAX)).min(node_count.saturating_sub(1));
     if losses == 0 || node_count >= NODES_FOR_FULL_SHAPE {
@@ -31,9 +31,9 @@ pub fn widest_shape(node_count: usize, node_losses: u8) -> Shape {
 }
 
 impl ClusterMap {
-    /// Returns the shape of new stripes. Placement groups are laid out for this shape. A stripe
-    /// with fewer data shards uses a subset of the same slots, so it survives at least as many
-    /// losses.
+    /// Returns the widest shape of new stripes. Placement groups are laid out for this shape. A
+    /// stripe with fewer data shards uses a subset of the same disks, so it survives at least as
+    /// many losses.
     pub fn shape(&self) -> Shape {
         widest_shape(
             self.count_member_nodes(NODES_FOR_FULL_SHAPE),
@@ -271,9 +271,10 @@ mod tests {
         }
     }
 
-    /// With 13 working nodes, each placement group has two slots on one node. A 9+4 stripe with
-    /// misplaced shards can have one shard per node, which tolerates more node losses. Its shards
-    /// must still return to their home disks, or repair would never finish.
+    /// With 13 working nodes, each placement group puts two shards on one node. A 9+4 stripe can
+    /// instead have one shard per node, if some of its shards are away from their assigned (home)
+    /// disks. It then tolerates more node losses. Its shards must still return home, or repair
+    /// would never finish.
     #[test]
     fn misplaced_shards_return_home_while_a_node_has_no_working_disk() {
         let mut map = cluster(14, 1, 1);

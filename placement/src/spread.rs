@@ -1,10 +1,10 @@
-//! Measures how widely a placement group (a *row* of the placement table) is spread, by counting
-//! its shards per disk, node and rack.
+//! Measures how widely a placement group is spread, by counting its shards per disk, node and rack.
+//! A placement group is also called a *row*, and its disk assignment for one shard is a *slot*.
 //!
 //! The spread is most even when the sum of the squared counts is smallest. The sums for nodes,
-//! racks and disks are compared in that order. Because the failure domains nest, a row is optimal
-//! if no single slot move can improve it, so only single moves need to be checked. (The sums are
-//! M-natural-convex over a laminar family; see Murota, *Discrete Convex Analysis*, 2003.)
+//! racks and disks are compared in that order. A row is optimal if no single slot move can improve
+//! it, so only single moves need to be checked. This holds because the failure domains nest: the
+//! sums are then M-natural-convex (Murota, *Discrete Convex Analysis*, 2003).
 
 use crate::map::{ClusterMap, DiskState, NodeState};
 use std::collections::BTreeMap;
@@ -141,8 +141,9 @@ pub(crate) struct ShardCounts<'a> {
     unused_nodes_per_rack: Vec<u32>,
 }
 
-/// The cost of adding a shard to a disk: how many of the placement group's shards are already on
-/// (the disk's node, its rack, the disk itself). A lower cost gives a more even spread.
+/// The cost of adding a shard to a disk. The three numbers count the placement group's shards that
+/// are already on the disk's node, in its rack, and on the disk itself. A lower cost gives a more
+/// even spread.
 pub(crate) type Crowding = (u16, u16, u16);
 
 impl<'a> ShardCounts<'a> {

@@ -22,8 +22,8 @@ impl Tolerance {
         nodes: PARITY_SHARDS,
         disks: PARITY_SHARDS,
     };
-    /// With this many nodes, a stripe can meet any [minimum tolerance](Self::required_when_full), even with one
-    /// disk per node.
+    /// Number of nodes that is always enough for a stripe to meet the [minimum
+    /// tolerance](Self::required_when_full), even with one disk per node.
     pub const NODES_FOR_ANY_MIN_TOLERANCE: usize =
         TOTAL_SHARDS.div_ceil(PARITY_SHARDS / MIN_TOLERANCE_WHEN_FULL);
 
@@ -119,15 +119,17 @@ impl ClusterMap {
         )
     }
 
-    /// The lowest current tolerance of any placement group, for stripes that have no misplaced
-    /// shards and at most as many data shards as `shape`. `None` if such stripes are unreadable in
-    /// some group, or if there are no placement groups.
+    /// Returns the lowest current tolerance of any placement group. It holds for stripes that have
+    /// at most as many data shards as `shape`, with every shard on its assigned disk.
+    ///
+    /// Returns `None` if such stripes are unreadable in some placement group, or if there are no
+    /// placement groups.
     pub fn tolerance(&self, shape: Shape) -> Option<Tolerance> {
         self.min_over_groups(|group| self.group_tolerance(group, &[], shape))
     }
 
-    /// The lowest tolerance that any placement group will have once all its disks are in service
-    /// and no slot is moving.
+    /// Returns the lowest tolerance that any placement group will have once all its disks are in
+    /// service and no shards are moving between disks.
     pub fn planned_tolerance(&self, shape: Shape) -> Option<Tolerance> {
         self.min_over_groups(|group| {
             self.tolerance_for_disks(shape.shards().map(|index| group.slot(index).disk), shape)
@@ -144,9 +146,9 @@ impl ClusterMap {
             .reduce(|a, b| Some(a?.min_with(b?)))?
     }
 
-    /// Returns a placement group's current tolerance. While slots move, older stripes are on the
-    /// previous disks and newer stripes on the new disks, so the result is the lower of the
-    /// tolerances of these two sets of disks.
+    /// Returns a placement group's current tolerance. While the group moves to new disks, older
+    /// stripes are on the previous disks and newer stripes are on the new ones. The result is the
+    /// lower of the two tolerances.
     fn group_tolerance(
         &self,
         group: &PlacementGroup,

@@ -1,4 +1,5 @@
-//! The future of a posted operation. Dropping it stops waiting, but does not cancel the operation.
+//! The future that reports the result of a posted WRITE, READ or SEND. Dropping the future does not
+//! cancel the operation.
 
 use crate::OperationError;
 use crate::domain::OpenLink;
@@ -13,11 +14,12 @@ use tokio::sync::oneshot;
 /// READ's data has arrived, or a message is in the peer's receive queue. This does not imply
 /// durability.
 ///
-/// With the shared-memory (`shm`) transport, the peer wakes this process for a completion only if
-/// the completion is awaited. A caller that learns the outcome from the peer's next message need
-/// not await the completion, and may drop it at any time. The operation's memory is then released
-/// when the connection next handles an event or a task waits for pool memory, and after one second
-/// at the latest.
+/// With the shared-memory (`shm`) transport, the peer wakes this process only for completions that
+/// a task awaits.
+///
+/// A caller that learns the outcome from the peer's next message may drop the completion at any
+/// time, without awaiting it. The operation's memory is then released within one second. It is
+/// released earlier if the connection handles an event, or if a task waits for pool memory.
 pub struct Completion<T> {
     receiver: oneshot::Receiver<Result<T, OperationError>>,
     /// Tells the connection, on the first pending poll, that a task is waiting for this operation.

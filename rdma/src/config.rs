@@ -1,4 +1,5 @@
-//! Domain configuration and the fabric's limits.
+//! Configuration of a domain (a registered memory pool and the connections that use it), and fixed
+//! limits on messages, queues and connections.
 
 use crate::{ClusterKey, Provider};
 use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
@@ -7,8 +8,8 @@ use tenfour_types::{Scaled, WireEncryption};
 
 /// Maximum size of one SEND, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 10;
-/// Maximum size of the private data in a connection request or response, in bytes. This is the
-/// limit of RDMA connection management.
+/// Maximum size, in bytes, of the private (application-defined) data in a connection request or
+/// response. The RDMA connection manager imposes this limit.
 pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
 /// TTL for a grant that lasts until its connection ends. A grant is a peer's permission to access
 /// local memory.
@@ -21,8 +22,8 @@ pub(crate) const SEND_QUEUE_OPERATIONS_MAX: usize = 128;
 pub(crate) const RECEIVE_QUEUE_ENTRIES_MAX: usize = 256;
 /// Maximum concurrent grants per connection.
 pub(crate) const GRANTS_MAX: usize = 4096;
-/// Maximum connections per domain; more are rejected. A gateway has one connection per node, and
-/// briefly a second one while it replaces the first.
+/// Maximum connections per domain; more are rejected. A gateway has one connection per storage
+/// node, and briefly two while it replaces a connection.
 pub(crate) const CONNECTIONS_MAX: usize = 4096;
 /// Maximum connection requests per listener that are in their handshake or waiting for `accept`.
 pub(crate) const PENDING_CONNECTIONS_MAX: usize = 256;
@@ -32,23 +33,25 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Options for opening a [`crate::Domain`].
 #[derive(Clone, Debug)]
 pub struct DomainConfig {
-    /// The providers (transports) to enable; must not be empty. A connection uses the provider that
-    /// its endpoint names. All connections share one memory pool.
+    /// The providers (transports) to enable; must not be empty. Each connection uses the provider
+    /// named in the endpoint's address. All connections share one memory pool.
     pub providers: Vec<Provider>,
     /// Name of the domain in logs, and of its memory mapping in `/proc`.
     pub name: String,
     /// The shared secret with which peers authenticate.
     pub cluster_key: ClusterKey,
-    /// Size of the registered memory in bytes, rounded up to 4 KiB. Only the part in use becomes
-    /// resident.
+    /// Size of the registered memory pool in bytes, rounded up to a multiple of 4 KiB. Only the
+    /// part in use becomes resident.
     pub pool_bytes: usize,
     /// Whether `tcp` connections are encrypted. Defaults to the process-wide setting.
     pub encryption: WireEncryption,
     /// Whether `shm` and `verbs` connections can be encrypted too; off by default. With `encryption
     /// = auto`, such a connection is encrypted only if the peer requests it.
     ///
-    /// Data is encrypted in place, so on such a connection a WRITE's source must be exclusively
-    /// owned and cannot be sent a second time, and read grants are unavailable.
+    /// These connections encrypt data in place, which has two consequences:
+    ///
+    /// - A WRITE's source buffer must be exclusively owned, and cannot be sent a second time.
+    /// - The peer cannot be granted READ access.
     pub encrypts_payloads: bool,
     /// Timeouts and other settings that have sensible defaults.
     pub tunables: Tunables,
@@ -81,32 +84,35 @@ impl DomainConfig {
     }
 }
 
-/// A domain's timeouts and packet marking. All durations except `spin` are multiplied by the
-/// process's [`tenfour_types::TimeScale`] when the domain is opened.
+/// A domain's timeouts, busy polling and QoS settings. All durations except `spin` are multiplied
+/// by the process's [`tenfour_types::TimeScale`] when the domain is opened.
 #[derive(Clone, Debug)]
 pub struct Tunables {
-    /// An operation fails with `RetryExceeded` if the peer has not executed it within this time.
-    /// The clock starts when all earlier operations on the connection have completed. On `verbs`,
-    /// this is also the interval at which an idle connection probes the peer's device. Default 10
-    /// s.
+    /// An operation fails with `RetryExceeded` if the peer has not executed it within this time
+    /// (default 10 s). The clock starts when all earlier operations on the connection have
+    /// completed. On `verbs`, this is also the interval at which an idle connection probes the
+    /// peer's device.
     pub operation_timeout: Duration,
     /// Delay before each retry when the peer's receive queue is full. Default 100 ms.
     pub receiver_not_ready_timer: Duration,
     /// Number of retries on a full receive queue before failing with `ReceiverNotReady`. Default
     /// 20.
     pub receiver_not_ready_retries: u32,
-    /// `shm` and `verbs`: how long to busy-poll before sleeping. Busy polling lowers latency but
-    /// uses a whole core. It pays off if this process and its peer are both busy and each has its
-    /// own core. If they share a core, it delays every exchange between them by this duration.
-    /// Defaults to the process-wide setting, initially zero.
+    /// `shm` and `verbs`: how long to busy-poll before sleeping. Defaults to the process-wide
+    /// setting, initially zero.
+    ///
+    /// Busy polling lowers latency but uses a whole core. It pays off if this process and its peer
+    /// are both busy and each has its own core. If they share a core, every exchange between them
+    /// is delayed by this duration.
     pub spin: Duration,
     /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the
     /// process-wide setting, initially [`TRAFFIC_CLASS`].
     pub traffic_class: u8,
     /// `verbs` on InfiniBand: the service level of queue pairs that are connected without the RDMA
-    /// connection manager (S3 over RDMA, which exchanges their parameters in HTTP headers). Other
-    /// connections get their service level from the subnet manager. Defaults to the process-wide
-    /// setting, initially 0.
+    /// connection manager. Defaults to the process-wide setting, initially 0.
+    ///
+    /// S3 over RDMA uses such queue pairs, and exchanges their parameters in HTTP headers. Other
+    /// connections get their service level from the subnet manager.
     pub service_level: u8,
 }
 
@@ -126,7 +132,7 @@ pub fn set_process_qos(traffic_class: u8, service_level: u8) {
     PROCESS_SERVICE_LEVEL.store(service_level, Ordering::Relaxed);
 }
 
-/// Sets the `spin` time that [`Tunables::default`] returns in this process.
+/// Sets the busy-poll duration (`spin`) that [`Tunables::default`] returns in this process.
 pub fn set_process_busy_poll(microseconds: u16) {
     PROCESS_BUSY_POLL_US.store(microseconds, Ordering::Relaxed);
 }

@@ -13,9 +13,11 @@ use tokio::time::timeout;
 
 impl Domain {
     /// Returns the peer's advertised endpoints that are usable from this host, in the order to try
-    /// them. The peer's order of providers is preserved. Within one provider, endpoints with the
-    /// best route from this host come first. `start_index` selects which of several equally good
-    /// endpoints is first; callers vary it to spread their connections.
+    /// them. Providers (transports) stay in the peer's order. Within one provider, endpoints with
+    /// the best route from this host come first.
+    ///
+    /// `start_index` rotates the order of equally good endpoints. Callers vary it to spread their
+    /// connections over those endpoints.
     pub fn candidate_endpoints(
         &self,
         advertised_endpoints: &[String],

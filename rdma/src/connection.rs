@@ -1,5 +1,9 @@
 //! The public connection type: a reliable connected (RC) queue pair with async operations and owned
 //! buffers.
+//!
+//! A connection belongs to a domain, which owns a pool of registered memory. A grant permits the
+//! peer to access one range of local memory until the grant's TTL expires. "Adopted" memory is
+//! externally owned memory, outside the pool.
 
 use crate::completion::{Completion, CompletionNotifier};
 use crate::config::MESSAGE_BYTES_MAX;
@@ -28,11 +32,12 @@ use tenfour_types::Scaled;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// How long `close` waits for the peer to stop using this process's memory. After that, `close`
+/// How long `close` waits for the peer to stop using this process's memory. On timeout, `close`
 /// returns, and the memory is released in the background once the peer is done with it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One end of a reliable, ordered connection. Clones share it, and dropping the last one closes it.
+/// One end of a reliable, ordered connection. Clones share the connection, and dropping the last
+/// clone closes it.
 #[derive(Clone)]
 pub struct Connection {
     open_link: Arc<OpenLink>,
@@ -154,8 +159,8 @@ impl Connection {
         Ok(grant)
     }
 
-    /// Records a grant in the zero-copy transfer counters, if it covers memory outside the pool
-    /// that the RDMA device accesses in place.
+    /// Adds a grant to the zero-copy transfer counters. Only grants of adopted memory on `verbs`
+    /// count, because there the RDMA device accesses that memory in place.
     fn count_zero_copy_grant(&self, adopted_memory: Option<&Arc<AdoptedMemory>>, remote: Remote) {
         if let Some(memory) = adopted_memory
             && self.provider() == Provider::Verbs
@@ -167,9 +172,9 @@ impl Connection {
         }
     }
 
-    /// Lets an `shm` peer map `export`, an immutable shared-memory buffer. Returns the token that
-    /// the peer passes to [`Connection::map_export`]. Only the end that accepted the connection can
-    /// send exports. The access cannot be revoked.
+    /// Lets an `shm` peer map `export`, an immutable shared-memory buffer. Returns a token that
+    /// identifies the buffer, which the peer passes to [`Connection::map_export`]. Only the end
+    /// that accepted the connection can call this method. The peer's access cannot be revoked.
     pub async fn send_export(&self, export: &Export) -> io::Result<u64> {
         match &self.open_link.link {
             Link::Shm(link) => link.send_export(export).await,
@@ -177,8 +182,9 @@ impl Connection {
         }
     }
 
-    /// Maps the buffer that the peer shared with [`Connection::send_export`], which returned
-    /// `token`. `bytes` is the length to map. The mapping outlives the connection.
+    /// Maps a buffer that the peer has shared. `token` is the result of the peer's
+    /// [`Connection::send_export`] call, and `bytes` is the length to map. The mapping outlives the
+    /// connection.
     pub async fn map_export(&self, token: u64, bytes: usize) -> io::Result<Bytes> {
         match &self.open_link.link {
             Link::Shm(link) => link.map_export(token, bytes).await,
@@ -201,9 +207,11 @@ impl Connection {
                 .is_ok()
     }
 
-    /// Whether `source` must be copied before this connection can send it. On `shm`, peers can map
-    /// only the pool. Payload encryption works in place, so it must not run on bytes that have
-    /// other owners.
+    /// Whether `source` must be copied before this connection can send it. There are two reasons:
+    ///
+    /// - An `shm` peer can map only the pool, so it cannot read adopted memory.
+    /// - Payload encryption works in place, so it would corrupt the data for other owners of
+    ///   `source`.
     fn needs_copy(&self, source: &Frozen) -> bool {
         (source.is_host() && matches!(self.open_link.link, Link::Shm(_)))
             || (self.queue_pair().payload_cipher().is_some() && !source.is_exclusively_owned())
@@ -330,8 +338,8 @@ impl Connection {
         }
     }
 
-    /// Returns the domain's pool. On a machine with several NUMA nodes, the returned handle prefers
-    /// memory on the node of this connection's RDMA device.
+    /// Returns the domain's memory pool. On a NUMA machine, allocations through the returned `Pool`
+    /// prefer the NUMA node of this connection's RDMA device.
     pub fn pool(&self) -> &Pool {
         &self.queue_pair().pool
     }
@@ -369,9 +377,9 @@ impl Connection {
             .is_some_and(|protection| protection.prefers_encryption)
     }
 
-    /// Returns the file descriptor whose closing tells the peer that this process has exited. A
-    /// forked child inherits the descriptor, so a killed parent appears alive until the child
-    /// closes its copy.
+    /// Returns the file descriptor from which the peer detects that this process has exited: the
+    /// kernel closes the descriptor on exit. A forked child inherits the descriptor, so a killed
+    /// parent appears alive until the child closes its copy.
     pub fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.open_link.link.liveness_fd()
     }
@@ -457,8 +465,8 @@ impl Connection {
         ))
     }
 
-    /// Posts a chain of operations with no other operation in between, and notifies the peer once.
-    /// Returns the sequence number that identifies the chain's completion.
+    /// Posts the operations in `chain` back to back, with no other operation in between, and
+    /// notifies the peer once. Returns the sequence number that identifies the chain's completion.
     async fn post(
         &self,
         chain: impl IntoIterator<Item = (Operation, Completer), IntoIter: ExactSizeChain>,
@@ -482,8 +490,8 @@ impl Connection {
         }
         let queue_entry_count = chain.queue_entry_count();
         if !send_queue.try_reserve(queue_entry_count)? {
-            // The send queue is full. Ask the provider to report completions promptly, because they
-            // free its entries.
+            // The send queue is full, and only completions free its entries. Ask for prompt
+            // completions of all posted operations (`u64::MAX`).
             link.request_completion(u64::MAX);
             let reservation = send_queue.reserve(queue_entry_count).await?;
             let sequence = link.post(chain)?;

@@ -1,10 +1,11 @@
-//! A domain consists of one pool of registered memory, the providers for its connections, and a
-//! watchdog that enforces operation timeouts.
+//! A domain consists of one pool of registered memory, the providers (transports) for its
+//! connections, and a watchdog that enforces operation timeouts. A `Link` is the provider-specific
+//! implementation of one connection.
 //!
 //! Pool memory can be used on any of the domain's connections, so the shards of one stripe may
-//! reach some peers over shared memory and others over TCP. An `shm` peer maps the pool; the `shm`
-//! module describes what it can see. Use a separate domain for peers that must not see the pool's
-//! contents.
+//! reach some peers over shared memory and others over TCP. A shared-memory (`shm`) peer maps the
+//! pool; the `shm` module describes what that peer can see. Use a separate domain for peers that
+//! must not see the pool's contents.
 
 use crate::config::{CONNECTIONS_MAX, DomainConfig};
 use crate::link::{Link, WeakLink};
@@ -30,8 +31,8 @@ pub struct Domain {
 }
 
 struct DomainState {
-    /// Declared before `local_end`, which owns the pool, so that it is dropped first: the devices
-    /// hold the pool's registrations.
+    /// Holds the pool's memory registrations, so it must be dropped before the pool. It is
+    /// therefore declared before `local_end`, which owns the pool.
     #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::Devices>>,
     local_end: LocalEnd,
@@ -139,7 +140,7 @@ impl Domain {
             .ok_or_else(|| std::io::ErrorKind::Unsupported.into())
     }
 
-    /// Reserves capacity for one connection, within `CONNECTIONS_MAX`.
+    /// Reserves capacity for one connection. Fails if the domain would exceed `CONNECTIONS_MAX`.
     pub(crate) fn reserve_connection(&self) -> Result<ConnectionReservation, ConnectError> {
         let mut links = self.shared.links.lock();
         if links.entries.len() + links.reserved_count >= CONNECTIONS_MAX {

@@ -25,7 +25,7 @@ pub enum Provider {
     Verbs,
 }
 
-/// Why this process cannot use a provider.
+/// The reason why this process cannot use a provider, such as a missing build feature or device.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{reason}")]
 pub struct Unavailable {
@@ -70,7 +70,7 @@ pub enum Endpoint {
     Shm(PathBuf),
     /// An IP address and port.
     Tcp(SocketAddr),
-    /// An RDMA device's IP address, and an RDMA connection management port.
+    /// An RDMA device's IP address, and an RDMA connection manager (CM) port.
     Verbs(SocketAddr),
     /// Like `Tcp`, with a host name that is resolved for each connection.
     TcpHost(HostName),
@@ -78,8 +78,8 @@ pub enum Endpoint {
     VerbsHost(HostName),
 }
 
-/// The text is not `shm:PATH`, `tcp:ADDRESS:PORT` or `verbs:ADDRESS:PORT`. The address may be a
-/// host name.
+/// Error from parsing an endpoint: the text is not `shm:PATH`, `tcp:ADDRESS:PORT` or
+/// `verbs:ADDRESS:PORT`, where `ADDRESS` is an IP address or a host name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
     "invalid fabric endpoint {text:?}: expected shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT"
@@ -121,8 +121,8 @@ impl Endpoint {
         }
     }
 
-    /// Resolves a host name into one endpoint per current address, in the order to try them. Other
-    /// endpoints are returned unchanged.
+    /// Resolves the host name, and returns one endpoint for each of its addresses, in the order to
+    /// try them. An endpoint without a host name is returned unchanged.
     pub async fn resolved(&self) -> io::Result<Vec<Self>> {
         Ok(match self {
             Self::TcpHost(name) => resolve(name).await?.into_iter().map(Self::Tcp).collect(),

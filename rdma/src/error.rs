@@ -1,16 +1,20 @@
-//! The fabric's errors: one enum per kind of call. Each has an `is_retryable` method.
+//! Errors of the RDMA fabric: one enum per kind of call, each with an `is_retryable` method.
+//!
+//! A domain is a registered memory pool and the connections that use it. A provider is a transport
+//! (`shm`, `tcp` or `verbs`). A grant permits a peer to access a range of local memory.
 
 use crate::wire::PlainTextRejected;
 use crate::{Buffer, HandshakeError, Provider, Unavailable};
 use std::io;
 use thiserror::Error;
 
-/// Why an operation failed; modelled on `ibv_wc_status`. After any of these errors, the connection
-/// is in its error state, except for the variants that are documented with "Nothing was posted".
+/// Why an operation failed; modelled on `ibv_wc_status`. An error that is detected before the
+/// operation is posted (see `LocalProtection` and `MessageTooLong`) leaves the connection usable.
+/// After any other error, the connection is in its error state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OperationError {
-    /// The peer has not granted this access: the key, range, access right or connection is wrong,
-    /// or the grant was revoked, sealed or has expired.
+    /// The peer has not granted this access. Either the key, range, access right or connection is
+    /// wrong, or the grant has been revoked or has expired.
     #[error("remote access error: the peer has not granted this access")]
     RemoteAccess,
     /// The local memory belongs to another domain or cannot be used on this connection, or the
@@ -30,8 +34,8 @@ pub enum OperationError {
     /// The message is longer than [`crate::MESSAGE_BYTES_MAX`]. Nothing was posted.
     #[error("the message exceeds the maximum size of a fabric SEND (16 KiB)")]
     MessageTooLong,
-    /// One of the ends violated the fabric protocol: the peer rejected this end's request as
-    /// malformed, or sent something invalid itself.
+    /// One end violated the fabric protocol. Either the peer rejected this end's request as
+    /// malformed, or the peer sent something invalid.
     #[error("remote operation error: the fabric protocol was violated")]
     RemoteOperation,
 }
@@ -117,9 +121,13 @@ pub enum GrantError {
     /// The device could not allocate a memory window or registration.
     #[error("the RDMA device has no resources left for granting memory access")]
     NoResources,
-    /// The peer cannot access this memory in place: an `shm` peer can read only pool memory, GPU
-    /// memory needs a `verbs` connection, and an encrypted `shm` or `verbs` connection has no read
-    /// grants. Copy the data into a pool buffer, or send it in a message.
+    /// The peer cannot access this memory in place, for one of these reasons:
+    ///
+    /// - An `shm` peer can read only pool memory.
+    /// - GPU memory needs a `verbs` connection.
+    /// - An encrypted `shm` or `verbs` connection has no read grants.
+    ///
+    /// Copy the data into a pool buffer, or send it in a message.
     #[error("the peer cannot access this memory directly over this connection")]
     NotShared,
 }
@@ -227,8 +235,8 @@ pub enum ConnectError {
     /// The connection timeout expired.
     #[error("connection timed out")]
     Timeout,
-    /// The peer's connection setup is invalid: its shared memory lacks the memfd seals, a message
-    /// is malformed, or the ends cannot agree on encryption.
+    /// The connection setup is invalid: the peer's shared memory lacks the required memfd seals, a
+    /// setup message is malformed, or the two ends cannot agree on encryption.
     #[error("invalid connection setup from the peer: {0}")]
     Setup(&'static str),
     /// The domain's connection limit is reached.

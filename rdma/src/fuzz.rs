@@ -49,9 +49,9 @@ pub fn frame(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that every `shm` ring descriptor that decodes is encoded back to the same bytes. Also
-/// checks that the space it takes in the ring is a multiple of 8 bytes, and too small to overflow a
-/// ring position.
+/// Checks that every descriptor (an operation in the shared-memory ring) that decodes is encoded
+/// back to the same bytes. Also checks that the descriptor's size in the ring is a multiple of 8
+/// bytes, and small enough that it cannot overflow a ring position.
 pub fn descriptor(bytes: &[u8]) -> bool {
     let Some(encoded) = bytes.first_chunk::<DESCRIPTOR_BYTES>() else {
         return false;
@@ -109,8 +109,8 @@ fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
     })
 }
 
-/// Checks the parser of the handshake's first message, and that a peer without the key is never
-/// authenticated.
+/// Checks the parser of the handshake's first message. Also checks that a peer without the cluster
+/// key is never authenticated.
 pub fn opening(bytes: &[u8]) -> bool {
     let key = ClusterKey::from_bytes([3; 32]);
     let mut input = bytes;
@@ -347,7 +347,8 @@ mod tests {
 
     #[test]
     fn opening_messages_parse_but_never_authenticate() {
-        // The format of the handshake's first message, with a fixed nonce.
+        // Builds the handshake's first message, with a fixed nonce. `hello` is the message's
+        // variable-length payload.
         let encode = |hello: &[u8], trailing_bytes: &[u8]| {
             let hello_length = u16::try_from(hello.len()).unwrap().to_le_bytes();
             [

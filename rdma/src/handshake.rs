@@ -47,18 +47,20 @@ const NONCE_BYTES: usize = PUBLIC_KEY_BYTES;
 const FIRST_MESSAGE_HEADER_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
 /// Flag in the last byte of a nonce, set if the sender supports TLS.
 ///
-/// Older tenfour releases, which are named after their commits, tolerate the flag. Release be64bb09
-/// uses an X25519 public key as its nonce, so it never sets this bit, and ignores the bit in a
-/// peer's nonce (RFC 7748, section 5). Release d270f17 sends random bytes and may set the bit by
-/// chance, but never encrypts.
+/// The two older tenfour releases, named here by commit, tolerate the flag:
+///
+/// - Release be64bb09 uses an X25519 public key as its nonce, so it never sets this bit. It ignores
+///   the bit in a peer's nonce (RFC 7748, section 5).
+/// - Release d270f17 sends a random nonce and may set the bit by chance, but it never encrypts.
 const SUPPORTS_TLS_FLAG: u8 = 0x80;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_DERIVATION_CONTEXT: &str = "tenfour handshake v1";
 
 static USES_LEGACY_ENCRYPTION: AtomicBool = AtomicBool::new(false);
 
-/// Makes this process's later handshakes select the legacy (pre-TLS) encryption format, so that
-/// `tenfour bench fabric` can compare it with TLS. Both ends must have the same setting.
+/// Selects the legacy (pre-TLS) encryption format for all later handshakes of this process.
+/// `tenfour bench fabric` uses this to compare that format with TLS. Both ends must have the same
+/// setting.
 pub fn use_legacy_records(is_legacy: bool) {
     USES_LEGACY_ENCRYPTION.store(is_legacy, Ordering::Relaxed);
 }
@@ -130,9 +132,9 @@ impl Session {
         &self.peer_hello
     }
 
-    /// Exchanges keys over `stream`, and returns the ciphers for sending and receiving. Both ends
-    /// must have agreed to encrypt everything that follows, and must call this at the same point of
-    /// the stream.
+    /// Exchanges keys over `stream`, and returns the cipher for sending (`Sealer`) and the cipher
+    /// for receiving (`Opener`). Both ends must have agreed to encrypt everything that follows, and
+    /// must call this at the same point of the stream.
     pub async fn encrypt<S>(self, stream: &mut S) -> Result<(Sealer, Opener), HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -155,9 +157,9 @@ impl Session {
             .map_err(|_| HandshakeError::Protocol)
     }
 
-    /// Returns the encryption state of an `shm` or `verbs` connection. If `should_encrypt` is set,
-    /// first exchanges keys over `stream` and derives the payload cipher. `local_offer` is this end's
-    /// encryption preference.
+    /// Returns the encryption state of a shared-memory (`shm`) or RDMA (`verbs`) connection. If
+    /// `should_encrypt` is set, first exchanges keys over `stream`, and derives the cipher that
+    /// encrypts the connection's payloads. `local_offer` is this end's encryption preference.
     pub(crate) async fn into_encryption_state<S>(
         self,
         stream: &mut S,
@@ -538,8 +540,9 @@ mod tests {
     }
 
     /// External clients connect to a gateway with a well-known key, so a man in the middle can
-    /// complete a handshake with each end. The client's subsequent login then fails, because its
-    /// proof includes the channel binding, which differs between the two connections.
+    /// complete a handshake with each end. But the two resulting connections have different channel
+    /// bindings. The client's login includes its channel binding, so the gateway rejects that
+    /// login.
     #[tokio::test]
     async fn man_in_the_middle_with_the_key_causes_different_channel_bindings() {
         let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);

@@ -1,16 +1,20 @@
 //! The tenfour fabric, the transport layer that moves data between processes. It provides
 //! registered memory, grants (a peer's permission to access a memory range), connections and
-//! one-sided operations.
+//! one-sided operations (RDMA READ and WRITE).
 //!
 //! Start at `domain` and `connection` for the API, and at `engine` for its semantics.
 //!
 //! A [`Domain`] owns one registered [`Pool`] and the connections that use it, over any of the
-//! domain's providers (transports). A [`Connection`] behaves like an RC queue pair. Operations
-//! execute in the order they were posted. The end that owns the memory checks every access against
-//! the grants of that connection: the key, the range, the access right and the expiry time. The
-//! first failed operation moves both ends into the error state, and all other operations are
-//! flushed. An operation owns its memory until it completes: dropping a future stops waiting, but
-//! never cancels a transfer.
+//! domain's providers (transports). A [`Connection`] behaves like a reliable connected (RC) queue
+//! pair:
+//!
+//! - Operations execute in the order they were posted.
+//! - The end that owns the memory checks every access against the connection's grants: the key, the
+//!   range, the access right and the expiry time.
+//! - The first failed operation moves both ends into the error state, and all other operations are
+//!   flushed.
+//! - An operation owns its memory until it completes. Dropping a future stops the wait, but never
+//!   cancels a transfer.
 //!
 //! There are three providers: `shm` for processes on one host, `verbs` for RDMA devices (cargo
 //! feature `verbs`), and `tcp` for everything else. They share the code that executes operations

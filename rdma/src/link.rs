@@ -32,7 +32,8 @@ impl Link {
         }
     }
 
-    /// Returns the file descriptor whose closing tells the peer that this process has exited.
+    /// Returns the file descriptor from which the peer detects that this process has exited: the
+    /// kernel closes the descriptor on exit.
     pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Shm(link) => link.liveness_fd(),
@@ -51,9 +52,8 @@ impl Link {
         }
     }
 
-    /// Asks the provider to report when the operation with this sequence number completes, because
-    /// a task is waiting for it. A number beyond the last posted operation, such as `u64::MAX`,
-    /// selects all posted operations.
+    /// Tells the provider that a task is waiting for the operation with this sequence number, so
+    /// that the provider reports its completion promptly. `u64::MAX` selects all posted operations.
     pub(crate) fn request_completion(&self, sequence: u64) {
         match self {
             Self::Shm(link) => link.request_completion(sequence),
@@ -86,9 +86,12 @@ impl Link {
         }
     }
 
-    /// Returns a function that allocates the remote key for a grant, given the grant's address,
-    /// length and access right. `adopted_memory` is the externally owned memory that the grant
-    /// covers, or `None` for pool memory.
+    /// Returns a function that allocates the remote key (rkey) for a grant, which permits the peer
+    /// to access a range of local memory. The function takes the range's address and length, and
+    /// the access right.
+    ///
+    /// `adopted_memory` is the externally owned memory that the grant covers, or `None` if the
+    /// grant covers the registered memory pool.
     #[cfg_attr(
         not(feature = "verbs"),
         allow(unused_variables, clippy::needless_pass_by_value)
@@ -104,7 +107,8 @@ impl Link {
         }
     }
 
-    /// Registers memory outside the pool with the RDMA device, before an operation uses it.
+    /// Registers externally owned memory with the RDMA device, before an operation uses it. Does
+    /// nothing on `shm` and `tcp`.
     #[cfg_attr(
         not(feature = "verbs"),
         allow(unused_variables, clippy::unnecessary_wraps)
@@ -150,8 +154,8 @@ impl Link {
     }
 }
 
-/// A weak reference to a connection's `Link`. The domain's watchdog, which enforces operation
-/// timeouts, holds one for each connection.
+/// A weak reference to a connection's `Link`. The watchdog task that enforces operation timeouts
+/// holds one for each connection.
 pub(crate) enum WeakLink {
     Shm(Weak<ShmLink>),
     Tcp(Weak<TcpLink>),

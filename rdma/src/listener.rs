@@ -1,7 +1,9 @@
 //! Accepts fabric connections. Each connection authenticates with the cluster key in its own task,
-//! so that a slow or silent peer does not delay others. `accept` returns only authenticated
-//! connections, each with the application data (*private data*) of its connection request. If too
-//! many connections are still authenticating, the oldest of them is closed.
+//! so that a slow or silent peer does not delay others. If too many connections are still
+//! authenticating, the oldest of them is closed.
+//!
+//! `accept` returns only authenticated connections. Each comes with the *private data* (application
+//! data) from its connection request.
 
 use crate::config::{HANDSHAKE_TIMEOUT, PENDING_CONNECTIONS_MAX, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
@@ -33,17 +35,16 @@ use tokio::time::timeout;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Domain {
-    /// Listens on an endpoint.
     pub async fn listen(&self, listen_endpoint: &Endpoint) -> Result<Listener, ListenError> {
         Listener::bind(self.clone(), listen_endpoint).await
     }
 
-    /// Listens on all of `endpoints`. On failure, returns the first error and its endpoint. An
-    /// endpoint is skipped with a log message instead if:
+    /// Listens on all of `endpoints`. On failure, returns the first error and its endpoint. In two
+    /// cases, a failed endpoint is only logged and skipped:
     ///
-    /// - it is optional, whatever the error; or
-    /// - this host does not have its address (a network port may be down), and another endpoint of
-    ///   the same provider works.
+    /// - The endpoint is optional.
+    /// - This host does not have the endpoint's IP address (a network port may be down), and
+    ///   another endpoint of the same provider (transport) works.
     pub async fn listen_all(
         &self,
         endpoints: &[ListenEndpoint],
@@ -217,8 +218,9 @@ impl Stream {
 }
 
 impl Stream {
-    /// Waits for the peer's first byte, and returns true if the peer disconnects without sending
-    /// one, as the health checks of load balancers and supervisors do. Always false except for TCP.
+    /// Waits for the peer's first byte. Returns true if the peer disconnects without sending any,
+    /// as the health checks of load balancers and supervisors do. Only TCP connections can be
+    /// probes.
     async fn is_port_probe(&self) -> bool {
         match self {
             Self::Tcp(stream) => !matches!(stream.peek(&mut [0]).await, Ok(1..)),
@@ -399,7 +401,6 @@ pub struct IncomingConnection {
 }
 
 impl IncomingConnection {
-    /// Returns the connection's provider.
     pub fn provider(&self) -> Provider {
         self.request.provider
     }
@@ -416,10 +417,11 @@ impl IncomingConnection {
     }
 
     /// Accepts the connection into `domain` instead of the listener's domain, so that the peer can
-    /// reach only the memory of `domain`. An `shm` peer maps its domain's whole pool, so only
-    /// separate domains isolate such peers from each other. For `verbs`, pass the listener's
-    /// domain, because a `verbs` connection cannot leave the protection domain in which its request
-    /// arrived.
+    /// reach only the memory pool of `domain`.
+    ///
+    /// An `shm` peer maps its domain's whole pool, so isolating such peers from each other requires
+    /// separate domains. For `verbs`, `domain` must be the listener's domain, because the
+    /// connection cannot leave the RDMA protection domain in which its request arrived.
     pub async fn accept_into(
         self,
         domain: &Domain,

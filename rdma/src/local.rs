@@ -1,5 +1,5 @@
-//! The local end of a domain's connections: its configuration and memory, and the setup helpers
-//! that all providers share.
+//! The local end of a domain's connections: their shared configuration and memory pool. Also holds
+//! the connection setup helpers for all providers (the `shm`, `tcp` and `verbs` transports).
 
 use crate::config::DomainConfig;
 use crate::engine::QueuePair;
@@ -30,7 +30,8 @@ impl LocalEnd {
         Ok(initiate_session(stream, &self.config.cluster_key, b"fabric").await?)
     }
 
-    /// Builds this end's setup message.
+    /// Builds the message that this end sends after the handshake, to request, accept or reject a
+    /// connection.
     pub(crate) fn setup_message(
         &self,
         kind: SetupKind,
@@ -75,8 +76,8 @@ impl LocalEnd {
         }
     }
 
-    /// Returns this end's offer to encrypt payloads on `shm` and `verbs` connections, which have no
-    /// stream to encrypt because their peers access memory directly.
+    /// Returns this end's preference for payload encryption on `shm` and `verbs` connections. Their
+    /// peers access memory directly, so there is no stream to encrypt as on `tcp`.
     pub(crate) fn payload_encryption_offer(&self) -> EncryptionOffer {
         match self.config.encrypts_payloads {
             true => EncryptionOffer::for_direct_memory_access(self.config.encryption),

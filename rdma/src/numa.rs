@@ -10,7 +10,7 @@ use std::fs::read_to_string;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// The kernel's distance from a node to itself.
+/// The distance that the kernel reports from a NUMA node to itself.
 const LOCAL_DISTANCE: u32 = 10;
 /// Upper bound for plausible CPU and node numbers.
 const CPU_OR_NODE_ID_MAX: usize = 1 << 16;
@@ -99,7 +99,8 @@ impl NumaTopology {
             .map(|node| node.id)
     }
 
-    /// Returns a node's usable CPUs, or `None` if the process has only one node.
+    /// Returns the CPUs of a NUMA node that the process may use, or `None` if the process can run
+    /// on only one node.
     #[cfg(feature = "verbs")]
     pub(crate) fn cpus_of_node(&self, node_id: usize) -> Option<&[usize]> {
         let matching_node = self.nodes.iter().find(|node| node.id == node_id);

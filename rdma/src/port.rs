@@ -21,7 +21,7 @@ pub enum PortKind {
 
 #[derive(Clone, Debug)]
 pub struct RdmaPort {
-    /// The device, such as `mlx5_0`.
+    /// Name of the RDMA device, such as `mlx5_0`.
     pub device: String,
     number: String,
     pub kind: PortKind,
@@ -82,7 +82,7 @@ impl RdmaPort {
             device: device.to_owned(),
             number: number.to_owned(),
             kind,
-            // An emulated device's sysfs directory has no `device` link to a physical device.
+            // An emulated device's sysfs directory has no `device` symlink to a physical device.
             // verbs/device.rs uses the same check.
             is_software: !device_dir.join("device").exists(),
             is_active: read_port_attribute("state").ends_with("ACTIVE"),

@@ -2,10 +2,13 @@
 //! other hosts.
 //!
 //! If a peer has several addresses, successive connections use them round-robin, to spread traffic
-//! over all rails. The kernel's routing table determines which port leads to an address. Routes
-//! through active RDMA ports are tried first, starting with the port nearest to this process's CPUs
-//! by NUMA distance. Routes through other interfaces come next, and routes through ports that are
-//! down come last.
+//! over all rails. The kernel's routing table determines which port leads to an address. Routes are
+//! tried in this order:
+//!
+//! 1. Routes through active RDMA ports, starting with the port nearest to this process's CPUs by
+//!    NUMA distance.
+//! 2. Routes through interfaces without RDMA.
+//! 3. Routes through RDMA ports that are down.
 
 use crate::numa::NumaTopology;
 use crate::port::{RdmaPort, list_ports};
@@ -35,7 +38,7 @@ struct Rail {
     addresses: Vec<IpAddr>,
     is_active: bool,
     #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
-    // Used to choose NUMA nodes for the pool.
+    // Used to choose the NUMA nodes for the registered memory pool.
     numa_node: Option<usize>,
     numa_distance: u32,
 }
@@ -157,9 +160,9 @@ impl Rails {
     }
 }
 
-/// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternative
-/// routes to the peer, and are sorted best route first. Equally good endpoints are rotated by
-/// `start_index`, so that a caller can use them round-robin.
+/// Orders a peer's endpoints for connecting. Adjacent endpoints of the same provider (transport)
+/// are alternative routes to the peer, and are sorted with the best route first. Equally good
+/// endpoints are rotated by `start_index`, so that a caller can use them round-robin.
 pub(crate) fn order_endpoints_for_connect(
     endpoints: Vec<Endpoint>,
     start_index: usize,

@@ -1,5 +1,8 @@
-//! Encrypts outgoing operations and decrypts received messages on `shm` and `verbs` connections, in
-//! the format of [`crate::wire::payload`].
+//! Encrypts outgoing operations and decrypts received messages on shared-memory (`shm`) and RDMA
+//! (`verbs`) connections, in the format of [`crate::wire::payload`].
+//!
+//! A *chain* is a list of operations that are posted together. Each encrypted WRITE is followed by
+//! a *write notice*, which carries the WRITE's authentication tag in a SEND.
 
 use crate::OperationError;
 use crate::engine::QueuePair;
@@ -7,9 +10,9 @@ use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
 use crate::wire::payload::{EncryptGuard, MessageBody, PayloadCipher, WriteNotice};
 
-/// Returns the number of send queue entries that a chain of operations needs once it is encrypted.
-/// Each encrypted WRITE is followed by a message with its authentication tag (a *write notice*), so
-/// a chain that ends with a WRITE needs an extra entry.
+/// Returns the number of send queue entries that a chain needs once it is encrypted. A WRITE's
+/// notice normally shares the chain's next SEND. If the chain ends with a WRITE, the notice needs
+/// an extra entry.
 pub(crate) fn queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
     let ends_with_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(ends_with_write)
@@ -21,8 +24,8 @@ pub(crate) fn encrypt_chain(
     chain: Vec<(Operation, Completer)>,
 ) -> Result<Vec<(Operation, Completer)>, OperationError> {
     let mut encrypted_chain = Vec::with_capacity(chain.len() + 1);
-    // The latest WRITE's notice, until it is sent: with the SEND that follows, or in a message of
-    // its own.
+    // The latest WRITE's notice, which has not been sent yet. It is added to the next SEND if
+    // possible, and otherwise gets a SEND of its own.
     let mut pending_notice: Option<(WriteNotice, MessageBody, Completer)> = None;
     for (operation, completer) in chain {
         match operation {
@@ -94,9 +97,9 @@ fn push_write_notice(
     }
 }
 
-/// Decrypts a received message. Returns `Ok(None)` if the message only carries a write notice, so
-/// that `recv` has nothing to return for it. Fails if the message is not authentic or is out of
-/// order.
+/// Decrypts a received message, and records its write notice, if any. Returns `Ok(None)` if the
+/// message carries only a write notice, and so has nothing for the application. Fails if the
+/// message is not authentic or is out of order.
 pub(crate) fn open(
     queue_pair: &QueuePair,
     cipher: &PayloadCipher,

@@ -1,5 +1,5 @@
-//! Selects the fabric provider: either the one that the configuration names, or the best one that
-//! both ends support.
+//! Selects the fabric provider (the `verbs`, `shm` or `tcp` transport): either the one that the
+//! configuration names, or the best one that both ends support.
 //!
 //! Invariant: if the configuration names a provider, only that provider is used. A [`Fabric`] never
 //! silently falls back to another provider.
@@ -13,7 +13,7 @@ use std::str::FromStr;
 use tenfour_types::HostPort;
 use thiserror::Error;
 
-/// The providers that `auto` considers, in order of preference.
+/// The providers that `fabric = auto` considers, in order of preference.
 const PROVIDER_PREFERENCE: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
 
 /// The `fabric` setting: `auto`, `verbs`, `shm` or `tcp`.
@@ -141,10 +141,15 @@ impl Fabric {
         }
     }
 
-    /// Expands listen addresses into endpoints. An entry may be an endpoint with a provider prefix,
-    /// `ADDRESS:PORT` (for both `verbs` and `tcp`), an absolute path (for `shm`), or `auto:PORT`
-    /// (the address of each active RDMA port of this host, with that port number). The result is
-    /// sorted by provider preference. Endpoints of one provider keep their order.
+    /// Expands listen addresses into endpoints. Each address has one of these forms:
+    ///
+    /// - an endpoint with a provider prefix, such as `tcp:ADDRESS:PORT`;
+    /// - `ADDRESS:PORT`, for both `verbs` and `tcp`;
+    /// - an absolute socket path, for `shm`;
+    /// - `auto:PORT`, which stands for `ADDRESS:PORT` with the IP address of each active RDMA port
+    ///   of this host.
+    ///
+    /// The result is sorted by provider preference. Endpoints of one provider keep their order.
     pub fn listen_endpoints(
         self,
         addresses: &[String],
@@ -185,8 +190,8 @@ impl Fabric {
                     candidates
                         .into_iter()
                         .filter(|candidate| providers.contains(&candidate.provider()))
-                        // Under `auto`, a `verbs` endpoint is optional, because the address may not
-                        // belong to any RDMA device.
+                        // With `fabric = auto`, a `verbs` endpoint is optional, because the address
+                        // may not belong to any RDMA device.
                         .map(|candidate| ListenEndpoint {
                             required: self != Self::Auto || candidate.provider() != Provider::Verbs,
                             endpoint: candidate,

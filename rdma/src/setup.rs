@@ -16,7 +16,7 @@ use crate::config::PRIVATE_DATA_BYTES_MAX;
 use crate::wire::{EncryptionOffer, PlainTextRejected};
 use crate::{ClusterKey, ConnectError, Provider};
 
-/// Size of an encoded setup message.
+/// Size of an encoded setup message, in bytes.
 pub(crate) const SETUP_BYTES: usize = 128;
 /// Length of the part of a message that the MAC covers.
 pub(crate) const SIGNED_BYTES: usize = 96;
@@ -48,7 +48,8 @@ pub(crate) struct Setup {
 
 impl Setup {
     /// Checks the peer's response (`self`) against this end's encryption `offer`. Returns whether
-    /// the connection is encrypted, or an error if the peer rejected the connection.
+    /// the connection is encrypted. Fails if the peer rejected the connection, or if its choice
+    /// conflicts with `offer`.
     pub(crate) fn check_response(&self, offer: EncryptionOffer) -> Result<bool, ConnectError> {
         match self.kind {
             SetupKind::Accept => {}

@@ -29,13 +29,13 @@ use zeroize::Zeroizing;
 pub use hyper::{HeaderMap, Method};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum wait for a response's headers, and for each chunk of its body.
+/// Maximum wait for a response's headers, and for each chunk of the response body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Slowest upload rate that does not time out. The response timeout is extended by the time needed
-/// to send the request body at this rate.
+/// Slowest upload rate that does not time out. The wait for the response headers is extended by the
+/// time needed to send the request body at this rate.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
-/// Maximum size of an XML or JSON response body. It fits a listing of 1,000 percent-encoded keys of
-/// 1,024 bytes each.
+/// Maximum size of an XML or JSON response body. Large enough for a listing of 1,000 keys of 1,024
+/// bytes each, even when percent-encoded.
 const TEXT_BODY_BYTES_MAX: usize = 8 << 20;
 /// A remote's error code and message are each truncated to this many characters.
 const ERROR_CHARS_MAX: usize = 300;
@@ -54,7 +54,8 @@ pub enum RemoteError {
     /// The connection failed or timed out. The request may have taken effect.
     #[error("the remote is unreachable: {0}")]
     Unreachable(String),
-    /// `code` is empty if the response has no body, as for HEAD.
+    /// The remote returned an error status. `code` is the S3 error code; it is empty if the
+    /// response has no body, as for HEAD.
     #[error("the remote responded with {status} {code}: {message}")]
     Status {
         status: u16,
@@ -93,8 +94,8 @@ pub struct Endpoint {
     pub access_key: String,
     /// Whether the bucket is part of the host name instead of the path.
     pub is_virtual_hosted: bool,
-    /// Path of a PEM file that replaces the system's root certificates. It must exist on every
-    /// gateway.
+    /// Path of a PEM file with root certificates to use instead of the system's. The file must
+    /// exist on every gateway.
     pub ca_file: Option<PathBuf>,
 }
 
@@ -205,7 +206,7 @@ impl Request<'_> {
         }
     }
 
-    /// Adds a signed header. Each name may be added once.
+    /// Adds a header that the signature covers. The caller must not add the same name twice.
     pub fn header(mut self, name: &str, value: &str) -> Self {
         self.headers
             .push((name.to_ascii_lowercase(), value.to_owned()));
@@ -220,8 +221,8 @@ impl Request<'_> {
         self
     }
 
-    /// Sets a body of exactly `size` bytes, which the signature does not cover. If the stream fails,
-    /// the connection is closed, so the remote stores nothing.
+    /// Sets a streamed body of exactly `size` bytes. The signature does not cover it. If the stream
+    /// fails, the connection is closed, so the remote stores nothing.
     pub fn stream<E: Into<BoxError>>(
         mut self,
         size: u64,
@@ -358,7 +359,7 @@ impl Response {
             .map_err(|_| invalid_response("the response body is not valid UTF-8"))
     }
 
-    /// Reads the body as an S3 error.
+    /// Reads the body and parses it as an S3 XML error.
     pub async fn into_error(self) -> RemoteError {
         let status = self.status;
         let xml = self.text().await.unwrap_or_default();

@@ -1,14 +1,14 @@
-//! Imports a bucket from a remote (the source) while clients already use the local bucket.
+//! Imports a bucket from another S3 store (the source) while clients already use the local bucket.
 //!
-//! `job` copies all keys in the background. Until the import ends, `read` and `list` serve versions
-//! that have not been copied yet from the source, and `write` first copies the versions that a
-//! client's change depends on.
+//! The `job` module copies all keys in the background. Until the import ends, `read` and `list` go
+//! to the source for versions that have not been copied yet. Before a client changes a key, `write`
+//! copies the versions that the change depends on.
 //!
 //! Invariant: a key's versions are copied newest first, and sort as older than every version that a
 //! client wrote locally. So if a key has any local version, its current version is local, and
-//! reading it needs no request to the source. Before a version is deleted permanently, the key's
-//! whole history is copied and the key gets a tombstone, which blocks further copies. A deleted
-//! version therefore cannot reappear.
+//! reading it needs no request to the source. Before a version is deleted permanently, all versions
+//! of the key are copied. The key then gets a tombstone, which stops the import from copying it
+//! again. A deleted version therefore cannot reappear.
 
 mod attributes;
 mod control;
@@ -44,11 +44,11 @@ use tenfour_types::{BucketId, MetaGroupId, ObjectKey, VersionId, VersionRef};
 use thiserror::Error;
 use tokio::sync::{Semaphore, watch};
 
-/// Maximum number of pulls that one gateway runs at once for waiting requests. A pull copies the
-/// missing versions of one key.
+/// A pull copies the missing versions of one key. This limits the concurrent pulls per gateway that
+/// client requests are waiting for.
 const ON_DEMAND_PULLS_MAX: usize = 64;
-/// Maximum number of background pulls that one gateway runs at once for large objects that a client
-/// read before the job had copied them.
+/// When a client reads a large object that the job has not copied yet, the gateway pulls it early,
+/// in the background. This limits such concurrent pulls per gateway.
 const EARLY_PULLS_MAX: usize = 4;
 
 /// The settings of an import, stored as JSON in the bucket setting [`IMPORT_DOCUMENT`].
@@ -97,7 +97,7 @@ pub enum ImportError {
     Source(#[from] RemoteError),
     #[error(transparent)]
     Local(#[from] OpError),
-    /// The version cannot be stored here, or its data does not match its checksums.
+    /// The version cannot be stored in this cluster, or its data does not match its checksums.
     #[error("{0}")]
     Rejected(String),
     #[error("the object is still being copied from the import source")]
@@ -111,8 +111,8 @@ impl From<MetadataError> for ImportError {
 }
 
 impl From<ImportError> for AccessError {
-    /// Clients see a 503 whatever the cause, because sync tools would take a 404 for a deletion.
-    /// The remote's error text is omitted, since it is meant only for operators.
+    /// Clients always see a 503, never a 404, because sync tools would conclude that the object was
+    /// deleted. The remote's error text is omitted, since it is meant only for operators.
     fn from(error: ImportError) -> Self {
         Self::ImportSourceUnavailable(match error {
             ImportError::Source(RemoteError::Status { status, .. }) => {
@@ -124,7 +124,7 @@ impl From<ImportError> for AccessError {
     }
 }
 
-/// Identifies a copy in progress, so that concurrent pulls of the same version share it.
+/// Identifies a running copy operation, so that concurrent pulls copy each version only once.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct CopyId {
     bucket: BucketId,
@@ -163,12 +163,12 @@ pub struct Import {
     pub shared: Arc<SharedImportState>,
     pub bucket: Bucket,
     pub settings: Arc<ImportSettings>,
-    /// Whether copies are made for the background job, rather than for a request.
+    /// Whether the background job uses this instance, rather than a client's request.
     pub is_background_job: bool,
 }
 
-/// Authorizes the import's own writes. None of them can commit after the import has ended, that is,
-/// after `IMPORT_DOCUMENT` has been removed.
+/// Authorizes the import's own writes. The import ends when `IMPORT_DOCUMENT` is removed, and none
+/// of these writes can commit after that.
 impl Authorize for Import {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let is_importing = config
@@ -181,7 +181,8 @@ impl Authorize for Import {
     }
 }
 
-/// Authorizes the cleanup of a bucket, which continues after the import has ended.
+/// Authorizes the cleanup of an import's multipart uploads. It always succeeds, because cleanup
+/// continues after the import has ended.
 struct CleanupAccess<'a>(&'a Bucket);
 
 impl Authorize for CleanupAccess<'_> {
@@ -304,7 +305,8 @@ impl Import {
         }
     }
 
-    /// Queries a metadata group. Fails if the import has ended, because its tombstones may be gone.
+    /// Queries a metadata group. Fails if the import has ended, because the import's tombstones may
+    /// then be gone.
     async fn query(
         &self,
         group: GroupSelector<'_>,

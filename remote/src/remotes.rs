@@ -1,6 +1,8 @@
-//! The S3 endpoints that operators have configured. Each is a JSON document in metadata group 0.
-//! Each remote's secret key is encrypted with a separate data key, which is wrapped like the data
-//! key of an SSE-S3 object.
+//! Remotes: the external S3 endpoints that operators have configured. Each is stored as a JSON
+//! document in metadata group 0.
+//!
+//! Each remote's secret key is encrypted with its own data key. That data key is wrapped in the
+//! same way as the data key of an SSE-S3 object.
 
 use crate::client::{Endpoint, RemoteClient, RemoteError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -136,7 +138,8 @@ impl Remote {
     }
 }
 
-/// Caches one client, with its connection pool, for each remote in use.
+/// Caches one client, with its connection pool, for each remote in use. Maps the remote's name to
+/// the JSON document that the client was built from, and the client.
 #[derive(Default)]
 pub struct RemoteClientCache(Mutex<HashMap<String, (String, Arc<RemoteClient>)>>);
 

@@ -1,10 +1,10 @@
-//! Sends object versions to their buckets' replication destinations. The metadata groups hold the
-//! queues of versions to send.
+//! Sends object versions to their buckets' replication destinations. Each version to send is a task
+//! in a queue, and the metadata groups store the queues.
 //!
-//! Each metadata group is served by one gateway, which runs one worker (a `Lane`) for each bucket
-//! that has work. A task leaves the queue only after the destination has confirmed the version, so
-//! a gateway may be killed at any point. The `transfer` module explains why sending a task again
-//! creates no duplicate.
+//! Each metadata group is assigned to one gateway, which runs one `QueueWorker` for each bucket
+//! that has work in that group. A task leaves the queue only after the destination has confirmed
+//! the version, so a gateway may be killed at any point. The `transfer` module explains why sending
+//! a version again creates no duplicate.
 
 mod adoption;
 mod attributes;
@@ -40,10 +40,10 @@ use tokio::time::{Instant, sleep};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the assignment of metadata groups to gateways is cached.
 const ASSIGNMENT_TTL: Duration = Duration::from_secs(3);
-/// Maximum interval between scans for leftover queues, whose buckets are no longer replicated.
+/// Maximum interval between scans for orphaned queues, whose buckets are no longer replicated.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A background task that is aborted when this is dropped.
+/// A spawned tokio task that is aborted when this is dropped.
 pub struct TaskGuard(JoinHandle<()>);
 
 impl Drop for TaskGuard {
@@ -100,7 +100,8 @@ async fn run_lanes(shared: &Arc<SharedReplicationState>) {
     }
 }
 
-/// Returns the buckets that have pending tasks or an unfinished scan, with their backlogs.
+/// Returns the buckets that have work, with their backlogs. Work is a pending task, or an
+/// unfinished scan for existing versions to queue.
 async fn buckets_with_work(
     metadata: &Metadata,
     config: &Config,

@@ -9,10 +9,10 @@ use tenfour_types::{DiskId, NodeId, Scaled};
 /// A disk on which one operation has been running for this long counts as out of service.
 const HANG_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// Combines the nodes' disk reports with the cluster map, so that each disk's `healthy` flag alone
-/// says whether the disk is in service.
+/// Reconciles the nodes' disk reports with the cluster map, so that each disk's `healthy` flag
+/// alone says whether the disk is in service.
 ///
-/// A failed disk stays in the report until it is replaced or removed from its node's configuration,
+/// A failed disk stays in the result until it is replaced or removed from its node's configuration,
 /// even after its shards were rebuilt.
 pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
     let ClusterStatus {

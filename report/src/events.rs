@@ -1,4 +1,5 @@
-//! Reports the backlog of undelivered events for each notification target.
+//! Reports the backlog of undelivered S3 event notifications for each notification target
+//! (destination).
 
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -35,7 +36,8 @@ pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, EventBacklo
     totals
 }
 
-/// Formats a line for each target that has pending or dropped events, or a delivery error.
+/// Formats a line for each notification target that has pending or dropped events, or a delivery
+/// error.
 pub fn to_text(backlogs: &BTreeMap<String, EventBacklog>) -> Vec<String> {
     let needs_attention = |backlog: &&EventBacklog| {
         backlog.pending > 0 || backlog.dropped > 0 || !backlog.error.is_empty()

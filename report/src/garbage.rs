@@ -60,8 +60,9 @@ pub fn to_text(status: &ClusterStatus) -> String {
     text
 }
 
-/// Returns what prevents the space of recently deleted objects from being reclaimed: whether
-/// reclamation is waiting for the next metadata backup, and the names of the unresponsive gateways.
+/// Returns what keeps the space of recently deleted objects from being reclaimed. The boolean is
+/// whether reclamation waits for the next metadata backup. The list names the unresponsive
+/// gateways, whose leases still protect the data.
 fn reclamation_blockers(status: &ClusterStatus) -> (bool, Vec<&str>) {
     let silent_leases = leases(status).filter(GatewayLease::is_silent);
     (

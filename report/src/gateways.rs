@@ -6,15 +6,14 @@ use std::time::Duration;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_types::{LeaseId, Scaled};
 
-/// Time without a heartbeat after which a gateway counts as silent. Gateways send a heartbeat every
-/// ten seconds.
+/// Time without a heartbeat after which a gateway counts as silent (probably down). Gateways send a
+/// heartbeat every ten seconds.
 const SILENCE_THRESHOLD: Duration = Duration::from_secs(45);
 
 /// A gateway's lease. While the lease exists, data that the gateway may still use is not garbage
 /// collected.
 pub struct GatewayLease<'a> {
     pub id: LeaseId,
-    /// The gateway's name.
     pub name: &'a str,
     /// Time since the gateway's last heartbeat, if known.
     pub since_last_heartbeat: Option<Duration>,
@@ -28,7 +27,6 @@ impl GatewayLease<'_> {
     }
 }
 
-/// Returns the leases of all gateways.
 pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> {
     status.gateways().map(|(id, name)| {
         let heartbeat_age = status

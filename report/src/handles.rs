@@ -1,4 +1,5 @@
-//! Reports the objects that clients hold open, by gateway and user.
+//! Reports the objects that RDMA clients hold open, by gateway and user. Each open handle pins its
+//! object, that is, keeps the object's data readable.
 
 use crate::units::ByteSize;
 use serde_json::{Value, json};

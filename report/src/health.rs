@@ -31,12 +31,14 @@ fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = Dis
     disks.map(|(id, _)| *id)
 }
 
-/// Returns the nodes that are up in the map and may hold shards, but have sent no heartbeat for
-/// longer than `max_age`. A node that has just died is one example. Right after a metadata leader
-/// change, all nodes count as silent, because the new leader has received no heartbeats yet.
+/// Returns the *silent* nodes: those that have sent no heartbeat for longer than `max_age`,
+/// although the map says that they are up. Nodes that cannot hold shards are ignored. Right after a
+/// metadata leader change, all nodes count as silent, because the new leader has received no
+/// heartbeats yet.
 ///
 /// If `requires_disk_report` is set, also returns the nodes that have not reported their disks. Do
-/// not set it at the lowest feature level, where nodes never report their disks.
+/// not set it while the cluster is at its lowest feature level, where nodes never report their
+/// disks.
 pub fn silent_nodes(
     status: &ClusterStatus,
     max_age: Duration,
@@ -64,7 +66,7 @@ pub fn silent_nodes(
 }
 
 /// Whether some placement group has too few disks in service to read its stripes. `widest` is the
-/// widest stripe shape in use.
+/// erasure code layout with the most data shards that any stored stripe uses.
 pub fn has_unreadable_placement_group(map: &ClusterMap, widest: Shape) -> bool {
     !map.groups.is_empty() && map.tolerance(widest).is_none()
 }

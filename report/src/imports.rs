@@ -1,4 +1,5 @@
-//! Reports the progress of imports.
+//! Reports the progress of imports, which copy a bucket from a remote S3 service. Each pass of an
+//! import scans the source twice: one scan counts its object versions, and the other copies them.
 
 use crate::units::{ByteSize, format_remaining, now_ms};
 use futures::future::join_all;
@@ -8,8 +9,8 @@ use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_types::BucketName;
 
-/// An unfinished import that has saved no checkpoint for this long is reported as interrupted. This
-/// is longer than it takes another gateway to take over the import from a dead gateway.
+/// An unfinished import that has saved no checkpoint for this long is reported as interrupted. If
+/// the gateway that runs an import dies, another gateway takes over sooner than this.
 const STALLED_AFTER_MS: u64 = 90_000;
 
 #[derive(Clone, Debug)]
@@ -20,8 +21,8 @@ pub struct ImportStatus {
     pub progress: ImportProgress,
 }
 
-/// Returns the imports in the cached configuration, sorted by bucket. If an import's progress
-/// cannot be read, the failure is reported in its `progress.error`.
+/// Returns the status of each import in the client's cached configuration, sorted by bucket. If an
+/// import's progress cannot be read, the failure is reported in its `progress.error`.
 pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
     let config = &metadata.config();
     let bucket_ids = config.buckets_with_document(IMPORT_DOCUMENT);
@@ -73,8 +74,8 @@ pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
 }
 
 impl ImportStatus {
-    /// Returns `copying`, `interrupted`, `copied`, or `incomplete` if the pass ended with failed
-    /// keys or vanished versions.
+    /// Returns `copying`, `interrupted`, `copied` or `incomplete`. An import is `incomplete` if it
+    /// has finished, but some keys failed or some versions vanished from the source.
     pub fn state(&self) -> &'static str {
         match self.progress.copied.is_done {
             true if self.progress.failed_keys > 0 || self.vanished_versions() > 0 => "incomplete",
@@ -84,7 +85,8 @@ impl ImportStatus {
         }
     }
 
-    /// Returns how many of the versions that were counted at the source a finished pass did not find.
+    /// Returns how many source versions were counted, but were gone by the time of the copy.
+    /// Returns 0 until the copy has finished.
     pub fn vanished_versions(&self) -> u64 {
         let ImportProgress {
             counted, copied, ..

@@ -1,4 +1,5 @@
-//! Reports the cluster's feature level, and whether an upgrade is in progress.
+//! Reports the cluster's feature level, and whether an upgrade is in progress. The level is a
+//! version number that determines which protocol features the cluster may use.
 
 use tenfour_metadata_client::api::LevelStatus;
 

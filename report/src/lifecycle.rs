@@ -8,14 +8,15 @@ use tenfour_metadata_client::api::index::LifecycleScanProgress;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tokio::time::timeout;
 
-/// Time limit for each group's query, so that a group without a leader does not delay the report.
+/// Time limit for each metadata group's query, so that a group without a leader does not delay the
+/// report.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The progress of the latest daily lifecycle scan in each metadata group that has run one.
 #[derive(Default)]
 pub struct LifecycleProgress {
     scans: Vec<LifecycleScanProgress>,
-    /// Includes the groups that did not respond or have not started a scan.
+    /// Number of metadata groups, including those that did not respond or have not started a scan.
     group_count: usize,
 }
 

@@ -8,13 +8,11 @@ use tenfour_types::MetaGroupId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetadataGroupHealth {
     pub group: MetaGroupId,
-    /// The leader's replica id.
     pub leader: Option<u64>,
     /// The leader's term.
     pub term: u64,
     /// Index of the last applied log entry.
     pub applied_index: u64,
-    /// Number of voting replicas.
     pub voters: usize,
     /// Number of voters that are reachable and up to date.
     pub voters_up_to_date: usize,

@@ -27,8 +27,8 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_M
 /// Time limits for collecting a [`Health`].
 #[derive(Clone, Copy, Debug)]
 pub struct TimeBudget {
-    /// Maximum age of a node's last heartbeat when the collection starts. A node with an older
-    /// heartbeat counts as silent, unless it sends a new one during the collection.
+    /// A node counts as silent (probably down) if its last heartbeat is older than this when the
+    /// collection starts, and it sends no new one during the collection.
     pub max_heartbeat_age: Duration,
     /// How long to wait for a recent heartbeat from every node, and for a response from every
     /// metadata group.
@@ -36,8 +36,8 @@ pub struct TimeBudget {
     /// Time limit for scanning the stripes with misplaced shards (shards that are not on their
     /// assigned disk). Such stripes can lower the cluster's fault tolerance.
     pub misplaced_scan_timeout: Duration,
-    /// Time limit for scanning all stripes, which is done only while placement groups are degraded.
-    /// This limit affects only the count of degraded stripes.
+    /// Time limit for scanning all stripes. That scan runs only while placement groups are
+    /// degraded. If it times out, the count of degraded stripes is only a lower bound.
     pub full_scan_timeout: Duration,
 }
 
@@ -62,8 +62,8 @@ impl TimeBudget {
         }
     }
 
-    /// Limits for periodic polling. Recent heartbeats from before the collection count, so a
-    /// healthy cluster is reported without waiting for new ones.
+    /// Limits for periodic polling. Heartbeats from shortly before the collection count as recent,
+    /// so a healthy cluster is reported without waiting for new ones.
     pub fn polling() -> Self {
         Self {
             max_heartbeat_age: Duration::from_millis(2 * NODE_HEARTBEAT_MS).scaled(),
@@ -74,15 +74,16 @@ impl TimeBudget {
     }
 }
 
-/// The state of a cluster at one moment. [`Verdict`](crate::verdict::Verdict) rates it.
+/// The state of a cluster at one moment. [`Verdict`](crate::verdict::Verdict) derives a severity
+/// and a summary from it.
 #[derive(Clone, Debug)]
 pub struct Health {
     /// The nodes, disks and gateways, as seen by metadata group 0.
     pub status: ClusterStatus,
-    /// Nodes that are up in the map, but sent no heartbeat in time.
+    /// Nodes that are up in the cluster map, but sent no heartbeat in time.
     pub silent_nodes: BTreeSet<NodeId>,
-    /// The map with the silent nodes marked as down, and the disks that are out of service marked
-    /// as lost.
+    /// A copy of the cluster map in which silent nodes are marked down, and out-of-service disks
+    /// are marked lost.
     pub effective_map: ClusterMap,
     /// Stripes with missing or misplaced shards, according to `effective_map`.
     pub stripes: StripeRedundancy,
@@ -97,7 +98,7 @@ pub struct Health {
     pub unavailable_groups: Vec<MetaGroupId>,
     /// Undelivered events, by notification target.
     pub event_backlogs: BTreeMap<String, EventBacklog>,
-    /// The replication queues; `None` if they could not be read.
+    /// The replication queue of each replicated bucket; `None` if the queues could not be read.
     pub replication: Option<ReplicationByBucket>,
     pub imports: Vec<ImportStatus>,
 }

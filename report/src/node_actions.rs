@@ -3,6 +3,9 @@
 //! Each action changes the cluster map and returns a message that says what will happen next. The
 //! cluster then moves the data in the background. An action that would reduce redundancy, overfill
 //! nodes or lose objects is rejected with a reason, unless the operator passes an override flag.
+//!
+//! Data moves in units of *slots*. A placement group has one slot per shard index, and each slot is
+//! assigned to a disk.
 
 use crate::ReportError;
 use crate::health::{has_unreadable_placement_group, planned_node_tolerance};
@@ -122,8 +125,8 @@ pub async fn drain(
         .values_mut()
         .filter(|disk| disk.node == node);
     disks.for_each(|disk| disk.state = DiskState::Draining);
-    // Use the widest shape in use. New stripes may become narrower after the drain, but stored
-    // stripes keep their shape until they are restriped.
+    // Check the tolerance for the stripe shape with the most data shards. New stripes may get fewer
+    // data shards after the drain, but stored stripes keep their shape until they are rewritten.
     let widest_shape = Shapes::fetch(metadata, &map).await.widest;
     let (current_tolerance, tolerance_after_drain) = (
         planned_node_tolerance(&map, widest_shape),
@@ -298,8 +301,8 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, Nod
     Ok(disks)
 }
 
-/// Fails if these disks hold misplaced shards, that is, shards that were written here because the
-/// node of their assigned disk was briefly down.
+/// Fails if these disks hold misplaced shards. A shard is misplaced if it was written to a
+/// substitute disk because the node of its assigned disk was briefly down.
 pub async fn ensure_no_misplaced_shards(
     metadata: &Metadata,
     node: NodeId,
@@ -321,8 +324,8 @@ pub async fn ensure_no_misplaced_shards(
     }
 }
 
-/// Permanently removes a node. [`close`] must have closed the node, and it must hold no data that
-/// is still needed.
+/// Permanently removes a node. Call [`close`] first. The node must hold no data that is still
+/// needed.
 pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
     commit_cluster_command(metadata, ClusterCommand::RemoveNode { node }).await?;
     Ok(format!(
@@ -331,7 +334,7 @@ pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, 
     ))
 }
 
-/// Closes and removes a node, if that is possible without waiting.
+/// Fails instead of waiting if data is still moving off the node.
 pub async fn remove(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
     let disks = close(metadata, node).await?;
     ensure_no_misplaced_shards(metadata, node, &disks).await?;

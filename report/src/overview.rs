@@ -21,7 +21,7 @@ use tenfour_metadata_client::api::{Backups, LevelStatus};
 use tenfour_placement::{Disk, DiskState, Node};
 use tenfour_types::{DiskId, NodeId};
 
-/// How thoroughly the stripes are scanned.
+/// How much time to spend scanning the stripe metadata for degraded stripes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScanDepth {
     /// Scans with the limits of [`TimeBudget::thorough`].
@@ -49,7 +49,6 @@ pub struct Overview {
 }
 
 impl Overview {
-    /// Queries the cluster.
     pub fn collect(
         metadata: &Metadata,
         depth: ScanDepth,
@@ -75,8 +74,8 @@ impl Overview {
                 if depth == ScanDepth::Thorough && health.unavailable_groups.is_empty() {
                     RemainingMoves::fetch(metadata, &status.map).await?
                 } else {
-                    // The disks' usage includes uncollected garbage, which is acceptable for an
-                    // estimate.
+                    // Estimate from the disks' usage instead of scanning the stripes. That usage
+                    // includes uncollected garbage, which is acceptable here.
                     let stored_bytes = status
                         .disks
                         .values()
@@ -97,7 +96,6 @@ impl Overview {
         })
     }
 
-    /// Returns the overview as JSON.
     pub fn as_json(&self) -> Value {
         let Health {
             status,

@@ -1,4 +1,7 @@
 //! Progress of rebalancing after nodes are added, drained or replaced.
+//!
+//! Data moves in units of *slots*. A placement group has one slot per shard index, and each slot is
+//! assigned to a disk.
 
 use crate::ReportError;
 use crate::stripes::stored_bytes;
@@ -32,8 +35,8 @@ impl RemainingMoves {
         Self::fetch_with_total_bytes(metadata, map, None).await
     }
 
-    /// Like `fetch`, but takes the cluster's stored bytes from `total_bytes` instead of scanning
-    /// the stripes.
+    /// Like `fetch`, but the caller supplies the cluster's stored bytes, which saves scanning the
+    /// stripes.
     pub async fn estimate(
         metadata: &Metadata,
         map: &ClusterMap,
@@ -97,7 +100,6 @@ impl RemainingMoves {
         )
     }
 
-    /// Returns the rebalancing progress as JSON.
     pub fn as_json(&self) -> serde_json::Value {
         json!({
             "slots_moving": self.moving_slots, "slots_waiting": self.waiting_slots, "bytes_left": self.bytes,
@@ -116,7 +118,7 @@ pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError
     }
 }
 
-/// Returns the nodes with disks that are waiting for admission.
+/// Returns the nodes with new disks that an operator has not yet admitted to the cluster.
 pub fn nodes_awaiting_admission(map: &ClusterMap) -> Vec<NodeId> {
     let pending_disks = map
         .disks

@@ -69,8 +69,8 @@ pub fn to_text(status: &ClusterStatus) -> String {
         .collect();
     let activity = match total.shards_left {
         0 if down_nodes.is_empty() => "nothing to do".to_owned(),
-        // A node that is down keeps its placement group slots, so its shards are not rebuilt until
-        // it is marked out.
+        // A node that is down keeps its place in its placement groups, so its shards are not
+        // rebuilt until it is marked out.
         0 => format!(
             "waiting for {} to return or be marked out",
             down_nodes.join(", ")
@@ -87,7 +87,6 @@ pub fn to_text(status: &ClusterStatus) -> String {
     )
 }
 
-/// Returns the repair progress as JSON.
 pub fn as_json(total: &RepairProgress) -> Value {
     json!({
         "shards_left": total.shards_left, "shards_rebuilt": total.shards_rebuilt, "bytes_rebuilt": total.bytes_rebuilt,

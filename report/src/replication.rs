@@ -21,10 +21,10 @@ pub struct BucketReplication {
     pub failed: TaskCount,
     /// Age of the oldest pending change; 0 if there is none.
     pub oldest_pending_seconds: u64,
-    /// Whether the scan that queues the bucket's existing versions is still running. If so,
+    /// Whether a scan is still adding the bucket's existing object versions to the queue. If so,
     /// `pending` is incomplete.
     pub is_scanning: bool,
-    /// Why the destination is not accepting versions; empty if it is.
+    /// Why the replication destination is rejecting object versions; empty if there is no error.
     pub error: String,
 }
 
@@ -67,8 +67,8 @@ pub async fn fetch(metadata: &Metadata) -> Result<ReplicationByBucket, ReportErr
         .collect())
 }
 
-/// Returns the id of the scan of existing versions that the bucket's replication configuration
-/// requests, or 0 if there is none.
+/// A bucket's replication configuration can request a scan that queues the existing object
+/// versions. Returns that scan's id, or 0 if no scan is requested.
 fn requested_scan_id(settings: &BucketSettings) -> u64 {
     let text = settings.documents.get(DOCUMENT_NAME);
     let document = text.and_then(|text| serde_json::from_str::<Value>(text).ok());
@@ -90,8 +90,8 @@ impl BucketReplication {
             .min();
         let mut total = Self {
             oldest_pending_seconds: now_ms.saturating_sub(oldest_ms.unwrap_or(now_ms)) / 1000,
-            // A group creates the bucket's backlog no later than the first step of its scan, so a
-            // group without a backlog has not started scanning.
+            // A metadata group without a backlog for the bucket has not started scanning: the first
+            // step of a scan creates the backlog if it is missing.
             is_scanning: group_backlogs.len() < group_count,
             ..Self::default()
         };

@@ -65,7 +65,6 @@ fn format_age(seconds: u64) -> String {
     }
 }
 
-/// Returns the scrub progress as JSON.
 pub fn as_json(total: &ScrubProgress) -> Value {
     json!({
         "disks_reading": total.disks_in_progress, "bytes_read": total.bytes_read, "bytes_to_read": total.bytes_to_read,

@@ -1,6 +1,6 @@
-//! Reports the shape (number of data shards) of new stripes, and how many stored stripes are wider.
-//! A wider stripe survives fewer node losses. Gateways rewrite such stripes in the current shape
-//! (restriping).
+//! Reports the *shape* of new stripes, and how many stored stripes are wider. A shape is an erasure
+//! code layout, such as 10+4. A wider shape has more data shards, and survives fewer node losses.
+//! Gateways rewrite wider stripes in the current shape (restriping).
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
@@ -30,8 +30,8 @@ impl Shapes {
         }
     }
 
-    /// Returns the shapes to assume if the stored stripes could not be counted: some may have the
-    /// widest shape, 10+4.
+    /// Returns the shapes to assume if the stored stripes could not be counted. Any stripe may then
+    /// have the widest possible shape, 10+4.
     pub fn assume_worst_case(map: &ClusterMap) -> Self {
         let current = map.shape();
         Self {

@@ -11,8 +11,9 @@ use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity_by_disk}
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId};
 
-/// `1 / UNUSABLE_FRACTION_DIVISOR` of each disk is assumed to stay empty. This accounts for the unused end
-/// of each segment file: a record that does not fit there goes into the next segment.
+/// `1 / UNUSABLE_FRACTION_DIVISOR` of each disk is assumed to stay empty. Shards are stored in
+/// fixed-size segment files, and the end of a segment stays unused when the next shard does not
+/// fit.
 const UNUSABLE_FRACTION_DIVISOR: u64 = 64;
 
 /// Combined usage of a set of disks. Disks that are out of service are excluded.
@@ -162,7 +163,6 @@ pub fn to_text(status: &ClusterStatus) -> String {
     )
 }
 
-/// Returns the cluster's space usage as JSON.
 pub fn as_json(status: &ClusterStatus) -> Value {
     let (usage, object_space) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
     json!({

@@ -1,4 +1,5 @@
-//! Reports the sizes of the metadata groups, and the split in progress.
+//! Reports the sizes of the metadata groups, and any group split in progress. A split moves half of
+//! a group's keys to a new group.
 
 use crate::ReportError;
 use serde_json::{Value, json};
@@ -9,8 +10,8 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, In
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{BucketId, MetaGroupId};
 
-/// Returns the split in progress and the split threshold, or defaults if the cluster's feature
-/// level does not support splits.
+/// Returns the split in progress, and the object count above which a group is split. Returns
+/// defaults if the cluster's feature level does not support splits.
 pub async fn fetch(metadata: &Metadata) -> Result<Splits, ReportError> {
     match metadata.cluster_query(ClusterQuery::Splits).await {
         Ok(ClusterResponse::Splits(splits)) => Ok(splits),
@@ -57,8 +58,8 @@ pub fn as_json(splits: &Splits) -> Value {
     json!({ "current": split_json, "objects_max": splits.objects_max })
 }
 
-/// Returns each metadata group's object count, or an empty map while any group is still computing
-/// its initial bucket usage counters.
+/// Returns each metadata group's object count. Returns an empty map while any group is still
+/// counting its existing objects for the first time.
 pub async fn object_counts(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, ReportError> {
     let config = metadata.refresh_config().await?;
     let buckets: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();

@@ -10,8 +10,8 @@ use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::{DiskId, MetaGroupId, Scaled, StripeId, StripeRow};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Rows per query, set to the most that one response may hold. That many rows take at most about
-/// 1.5 MB, well within the message limit of 4 MiB.
+/// Rows per query: the most that one response may hold. A full response is at most about 1.5 MB,
+/// well within the message limit of 4 MiB.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
 /// Time after which `stored_bytes` stops scanning and returns a partial sum.
 const STORED_BYTES_SCAN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -99,8 +99,8 @@ pub async fn count_misplaced_shards(
                     .count();
             }
         }
-        // Retry if a group was split during the scan, since the scan may have missed the rows that
-        // moved to the new group.
+        // Retry if a metadata group was split during the scan, since the scan may have missed the
+        // rows that moved to the new group.
         if metadata.index_groups() == groups {
             return Ok(count);
         }
@@ -221,8 +221,9 @@ impl StripeRedundancy {
         }
     }
 
-    /// Runs one scan over the given metadata groups. After an error or a timeout, returns a partial
-    /// result with `has_scanned_all_misplaced` false.
+    /// Counts the stripes that `build_query` selects, in the given metadata groups. In the result,
+    /// `has_scanned_all_misplaced` means that the pass completed. After an error or a timeout, it
+    /// is false and the counts are partial.
     async fn run_pass(
         metadata: &Metadata,
         map: &ClusterMap,

@@ -13,7 +13,7 @@ const UNITS: [(&str, u64); 5] = [
     ("B", 1),
 ];
 
-/// A quantity that cannot be parsed.
+/// Error from parsing a size or a duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
     /// The text is not a valid [`ByteSize`].
@@ -68,8 +68,8 @@ impl FromStr for ByteSize {
         let factor = bytes_per_unit(&unit).ok_or_else(parse_error)?;
         let number: f64 = number.parse().map_err(|_| parse_error())?;
         let bytes = number * factor as f64;
-        // Round decimal units. 8.2 has no exact floating-point value, so truncating `8.2MB` would
-        // lose a byte.
+        // Round to the nearest byte if the unit is a power of 1000. For example, 8.2 has no exact
+        // floating-point value, so truncating `8.2MB` would lose a byte.
         let bytes = if factor.is_power_of_two() {
             bytes
         } else {
@@ -135,8 +135,8 @@ impl Default for Period {
     }
 }
 
-/// The units used to format a period, with their length in milliseconds, largest first. Older
-/// releases can parse these spellings too.
+/// The units used to format a `Period`, with their length in milliseconds, largest first. These
+/// spellings are used because older releases can also parse them.
 const PERIOD_UNITS: [(&str, u64); 4] = [
     ("days", 86_400_000),
     ("h", 3_600_000),

@@ -17,8 +17,9 @@ pub struct BucketUsageReport {
     pub quota: Quota,
 }
 
-/// Returns the usage of all buckets, or only of the named one, sorted by name. Returns `None` while
-/// the metadata groups are still computing their initial usage counters.
+/// Returns the usage of all buckets, or only of the bucket named by `name_filter`, sorted by name.
+/// Returns `None` while the metadata groups are still counting their existing objects for the first
+/// time.
 pub async fn fetch(
     metadata: &Metadata,
     config: &Arc<Config>,

@@ -1,5 +1,5 @@
-//! Rates a [`Health`]. The result is a severity, a one-sentence summary, and a list of other
-//! findings.
+//! Turns the collected [`Health`] of a cluster into a verdict: a severity, a one-sentence summary,
+//! and a list of other findings.
 
 use crate::disks::describe_offline_disks;
 use crate::gateways::{GatewayLease, describe_silent_gateways, leases};
@@ -26,8 +26,8 @@ pub enum State {
     Ok = 0,
     /// Needs attention within days.
     Warning = 1,
-    /// Needs attention now: data is unreadable or requests fail, or one more failure could cause
-    /// that.
+    /// Needs attention now. Data is unreadable or requests fail, or the cluster is one failure away
+    /// from that.
     Critical = 2,
 }
 
@@ -44,7 +44,7 @@ impl State {
 
 type Finding = (State, String);
 
-/// The rating of a cluster.
+/// The outcome of all health checks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
     /// The severity of the worst finding.
@@ -53,12 +53,12 @@ pub struct Verdict {
     pub summary: String,
     /// The texts of the findings other than `summary`, worst first.
     pub other_findings: Vec<String>,
-    /// One line for each disk, node, gateway or event target that needs attention.
+    /// One line for each disk, node, gateway, notification target or replicated bucket that needs
+    /// attention.
     pub details: Vec<String>,
 }
 
 impl Verdict {
-    /// Rates a cluster.
     pub fn new(health: &Health) -> Self {
         let checks: [fn(&Health) -> Option<Finding>; _] = [
             check_metadata,
@@ -99,7 +99,6 @@ impl Verdict {
         }
     }
 
-    /// Returns the verdict as JSON.
     pub fn as_json(&self) -> Value {
         let notes: Vec<String> = self
             .other_findings
@@ -126,8 +125,8 @@ fn join_with_commas<T: ToString>(items: &[T]) -> String {
         .join(", ")
 }
 
-/// Returns the nodes that are marked out. Such a node stays out until an operator returns it to
-/// service or removes it.
+/// Returns the nodes that are marked out, which means that their shards are rebuilt on other nodes.
+/// Such a node stays out until an operator returns it to service or removes it.
 fn nodes_marked_out(map: &ClusterMap) -> Vec<NodeId> {
     map.nodes
         .iter()
@@ -387,9 +386,9 @@ fn check_stripes(health: &Health) -> Option<Finding> {
              than reported.";
         return Some((State::Warning, text.to_owned()));
     }
-    // Repair's `shards_left` also counts intact shards that are only being moved to another disk.
-    // Report it only if no stripe or placement group is degraded: then no shard is moving, and it
-    // counts only missing or damaged shards.
+    // `shards_left` also counts intact shards that are only being moved to another disk. No shard
+    // is moving while all stripes and placement groups are healthy. Only then does the count mean
+    // missing or damaged shards, so only then is it reported.
     let is_no_shard_moving = health.stripes.degraded_count == 0
         && health.effective_map.healthy_group_count() == health.effective_map.groups.len();
     let shards_left = repair::sum(&health.status).shards_left;
@@ -400,8 +399,8 @@ fn check_stripes(health: &Health) -> Option<Finding> {
     (is_no_shard_moving && shards_left > 0).then_some((State::Warning, text))
 }
 
-/// Reports stored stripes that are wider than the current shape, and so may not survive the
-/// intended number of node losses.
+/// Reports stored stripes that are wider (have more data shards) than new stripes. They may not
+/// survive the intended number of node losses.
 fn check_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
     let shape = shapes.current;
     let text = match shapes.wider_stripes {

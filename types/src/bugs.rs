@@ -1,8 +1,8 @@
 //! Deliberately planted bugs, used to verify that the tests catch them.
 //!
-//! The bugs exist only in builds with the `planted-bugs` feature. One bug is enabled at a time,
-//! either by name in `TENFOUR_PLANTED_BUG` or by a test. In all other builds [`is_planted`] is the
-//! constant `false`, and the buggy code is compiled out.
+//! The bugs exist only in builds with the `planted-bugs` feature. At most one bug is enabled at a
+//! time: `TENFOUR_PLANTED_BUG` names it, or a test calls `plant`. In builds without the feature,
+//! [`is_planted`] is the constant `false`, and the buggy code is compiled out.
 
 /// Whether this build includes the planted bugs.
 pub const ARE_COMPILED_IN: bool = cfg!(feature = "planted-bugs");
@@ -32,9 +32,9 @@ pub enum Bug {
     BufferReuse,
     /// Garbage collection treats a stripe as abandoned if it is not committed within half a second.
     GcByTimeout,
-    /// Repair verifies that a shard is on the disk that its placement group assigns, and then
-    /// clears the override that points to another disk. Garbage collection may delete the verified
-    /// copy between the two steps.
+    /// Garbage collection may delete a shard from its assigned disk while the stripe's metadata
+    /// still locates the shard on a substitute disk (a placement override). Repair may have just
+    /// verified the deleted shard. It then clears the override, and the shard is lost.
     VerifiedCopyNotPinned,
     /// An object's size is subtracted twice from its stripe's live bytes, so the stripe is freed
     /// while other objects still use it.
@@ -43,8 +43,8 @@ pub enum Bug {
     NoObjectLock,
     /// A delete marker is not stored, so the version it should hide reappears.
     DeleteMarkerLost,
-    /// Lifecycle expiration deletes by key instead of by version, so it may delete a newer version
-    /// that has replaced the expired one.
+    /// Lifecycle expiration deletes by key instead of by version. If the key has just been
+    /// overwritten, it deletes the new version instead of the expired one.
     ExpireByKey,
     /// A gateway keeps authorizing requests against its cached buckets and users after learning
     /// that the cache is stale.
@@ -53,8 +53,8 @@ pub enum Bug {
     StalePolicy,
     /// Decryption ignores the authentication tag.
     AuthTagIgnored,
-    /// The stripe id is left out of the authenticated data of each package (the chunk of object
-    /// data that is encrypted as a unit).
+    /// Objects are encrypted in chunks called packages. With this bug, a package's authenticated
+    /// data omits the stripe id.
     StripeNotAuthenticated,
     /// A package's number within its stripe is not authenticated.
     PackageNumberNotAuthenticated,
@@ -62,21 +62,22 @@ pub enum Bug {
     LastPackageFlagNotAuthenticated,
     /// A metadata replica stays in service after the core task of one of its Raft groups has died.
     DeadRaftCoreIgnored,
-    /// In a stripe with fewer than 10 data shards, a reader mistakes a lost data shard for one that
-    /// the stripe omits, and returns zeros.
+    /// A stripe may have fewer than 10 data shards; the omitted shards count as zeros. With this
+    /// bug, a reader also treats a lost data shard as zeros.
     LostShardIsZero,
-    /// A batched lookup omits missing keys from its response, so that the following keys get the
-    /// objects of other keys.
+    /// A batched lookup leaves no entry in its response for a key that does not exist. Each later
+    /// key is then paired with the wrong object.
     BatchOmitsMissingKeys,
-    /// The gateway's in-memory copy of an object is reused for another object while clients still
-    /// read that memory with one-sided RDMA READs.
+    /// The gateway reuses the memory of a loaded object for another object while clients still read
+    /// that memory with one-sided RDMA READs.
     LoadedCopyReused,
     /// An object handle stays open after its user has lost permission to read the object.
     HandleOutlivesPermission,
-    /// In a direct read, a node sends a chunk to the client without verifying the block CRCs.
+    /// In a direct read (from node to client, bypassing the gateway), a node sends a chunk without
+    /// verifying the block CRCs.
     DirectReadUnverified,
-    /// In a direct read, a client asks for a chunk to be sent by another process without first
-    /// revoking the original node's write access to the buffer.
+    /// In a direct read, a client gives up on a node and requests the chunk from another process.
+    /// It does not first revoke that node's write access to its buffer.
     DirectGrantNotRevoked,
 }
 

@@ -10,7 +10,7 @@ pub enum DecodeError {
     /// The data was written by a newer release, or is not in this format.
     #[error("{name}: unsupported format version {found} (this build reads 1 to {newest})")]
     Version {
-        /// Name of the expected type.
+        /// Name of the type that was being decoded.
         name: &'static str,
         /// The version byte found.
         found: u8,
@@ -20,7 +20,7 @@ pub enum DecodeError {
     /// The data is truncated, has trailing bytes, or has a field that is out of range.
     #[error("failed to decode {name}: malformed data")]
     Malformed {
-        /// Name of the expected type.
+        /// Name of the type that was being decoded.
         name: &'static str,
     },
 }

@@ -1,9 +1,12 @@
 //! Direct reads: nodes write an object's bytes into the client's memory, when a gateway instructs
 //! them to.
 //!
-//! The unit is a *chunk*: the requested bytes that one data shard holds. This module has the types
-//! that the native protocol ([`crate::native`]) and the shard service ([`crate::shard_service`])
-//! carry for direct reads. `docs/PROTOCOL.md`, section "Direct reads", describes the message flow.
+//! A *chunk* is the part of the requested byte range that lies in one data shard. Each chunk is
+//! transferred separately.
+//!
+//! This module defines the types that the native protocol ([`crate::native`]) and the shard service
+//! ([`crate::shard_service`]) carry for direct reads. `docs/PROTOCOL.md`, section "Direct reads",
+//! describes the message flow.
 
 use crate::shard::{ShardError, ShardRef};
 use crate::{NodeId, Remote, Wire};
@@ -11,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Time within which a node may start writing a chunk to a client's dynamically connected (DC) RDMA
-/// target. It starts when the node reports to the gateway that the chunk is ready.
+/// target. Measured from when the node tells the gateway that the chunk is ready.
 pub const DC_WRITE_START_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a node aborts a write to a DC target.
 pub const DC_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -20,14 +23,14 @@ pub const NODE_ENDPOINTS_MAX: usize = 16;
 
 const TICKET_KEY_DERIVATION_CONTEXT: &str = "tenfour direct read ticket v1";
 
-/// A credential that only allows a client to connect to nodes for direct reads. A node accepts no
-/// requests on such a connection, and sends only the chunks that a gateway requests for the
+/// A credential that lets a client connect to nodes for direct reads. The client cannot send
+/// requests on such a connection. It only receives the chunks that a gateway requests for the
 /// ticket's session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ticket {
     /// Random id of the client's session with its gateway.
     pub session: u64,
-    /// Seconds since the Unix epoch.
+    /// Expiry time, in seconds since the Unix epoch.
     pub expires_s: u64,
     mac: [u8; 32],
 }
@@ -103,9 +106,9 @@ pub struct Chunk {
 /// The RDMA write access that a client grants for one [`Chunk`] of its buffer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ChunkGrant {
-    /// A grant on the connection to the gateway.
+    /// Grants write access to the gateway.
     Gateway(Remote),
-    /// A grant on the connection to the chunk's node.
+    /// Grants write access to the node that holds the chunk, on one connection.
     Node { connection: u64, remote: Remote },
 }
 
@@ -117,7 +120,7 @@ pub enum DigestKind {
     Crc64,
 }
 
-/// A gateway's request to a node: verify these bytes, and write them to a client.
+/// A gateway's request that a node verify one chunk of a shard and write it to a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Delivery {
     pub shard: ShardRef,

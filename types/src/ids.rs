@@ -56,8 +56,8 @@ number_id!(
 );
 number_id!(
     /// The version of the configuration (buckets and users) that requests are authorized against.
-    /// Each new version is committed in metadata group 0, and then announced to every other
-    /// metadata group by an entry in that group's Raft log (a fence).
+    /// Each new version is committed in metadata group 0. Every other metadata group then learns of
+    /// it through an entry in its own Raft log.
     ConfigVersion(u64), "c"
 );
 
@@ -129,7 +129,7 @@ impl fmt::Debug for ShardIndex {
 /// a counter within that lease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StripeId {
-    /// The metadata group to which the stripe's row in the stripe table was first committed.
+    /// The metadata group that first stored the stripe's row (its entry in the stripe table).
     pub meta_group: MetaGroupId,
     /// The lease of the gateway that wrote the stripe. Only the low 48 bits are stored.
     pub lease: LeaseId,
@@ -154,8 +154,8 @@ impl StripeId {
         self.meta_group == MetaGroupId::BACKUPS
     }
 
-    /// Encodes the id big-endian, so that byte order matches id order: group (2 bytes), lease (6),
-    /// counter (8).
+    /// Encodes the id in big-endian order, so that encoded ids sort like the ids themselves.
+    /// Layout: metadata group (2 bytes), lease id (6), counter (8).
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let high_bits = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_MASK);
         let mut out = [0; Self::BYTES];

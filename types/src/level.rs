@@ -9,10 +9,10 @@
 //! Level 2 is release d270f17 and level 3 is release be64bb09. Both are frozen; new features go
 //! into level 4.
 //!
-//! **To add a command or query**, append the new variant to its enum. A variant that
-//! [`VariantCounts`] does not count yet belongs to the newest level. Metadata clients do not send
-//! it until the cluster has reached that level. For each release, record the variant counts here
-//! and start the next level.
+//! **To add a metadata command or query**, append the new variant to its enum. [`VariantCounts`]
+//! records how many variants each released level has, and any further variant belongs to the newest
+//! level. Metadata clients do not send a variant until the cluster has reached the variant's level.
+//! At each release, record the variant counts here and start the next level.
 //!
 //! A new *field* needs a new format version (`crate::Wire`). The writer must choose the format
 //! version from the cluster's level.
@@ -83,8 +83,8 @@ pub const REMOTE_RECONSTRUCTION_LEVEL: Level = Level(3);
 /// versioned.
 pub const OBJECT_VERSIONING_LEVEL: Level = Level(3);
 
-/// From this level on, checkpoints of a disk's shard index include the segment headers. An older
-/// release cannot use such a checkpoint and has to rebuild the index.
+/// From this level on, a checkpoint of a disk's shard index includes the headers of the disk's
+/// segment files. An older release cannot use such a checkpoint and has to rebuild the index.
 pub const CHECKPOINTED_HEADERS_LEVEL: Level = Level(3);
 
 /// From this level on, small objects may be repacked into other stripes.
@@ -93,12 +93,13 @@ pub const REPACKING_LEVEL: Level = Level(3);
 /// From this level on, metadata backups may be incremental.
 pub const INCREMENTAL_BACKUPS_LEVEL: Level = Level(3);
 
-/// From this level on, clients of group 0 accept responses that exceed the normal message size
-/// limit, up to [`RESPONSE_BYTES_MAX`](crate::limits::RESPONSE_BYTES_MAX).
+/// From this level on, clients of metadata group 0 (which holds the cluster state) accept responses
+/// that exceed the normal message size limit, up to
+/// [`RESPONSE_BYTES_MAX`](crate::limits::RESPONSE_BYTES_MAX).
 pub const LARGE_RESPONSES_LEVEL: Level = Level(3);
 
-/// From this level on, a cluster may have more than 16,384 placement groups, since its map no
-/// longer has to fit into one message.
+/// From this level on, a cluster may have more than 16,384 placement groups, because the cluster
+/// map is no longer bound by the normal message size limit.
 pub const MANY_PLACEMENT_GROUPS_LEVEL: Level = LARGE_RESPONSES_LEVEL;
 
 /// From this level on, a metadata group may run on a subset of the metadata servers, and may move
@@ -113,7 +114,8 @@ pub const STORED_TOPOLOGY_LEVEL: Level = Level(4);
 pub const ENCRYPT_IN_PLACE_LEVEL: Level = Level(4);
 
 /// From this level on, the configuration (buckets, users and their settings) need not fit into one
-/// message. It is distributed entry by entry, and its size is limited per owner.
+/// message. The configuration is distributed entry by entry, and each bucket owner has a separate
+/// size limit.
 pub const CONFIG_ENTRIES_LEVEL: Level = Level(4);
 
 /// From this level on, stripes may have fewer than 10 data shards ([`Shape`](crate::Shape)).
@@ -141,13 +143,13 @@ pub const SPLIT_SHARES_LEVEL: Level = Level(4);
 #[derive(Clone, Copy, Debug)]
 pub struct VariantCounts(&'static [u32]);
 
-/// Commands of group 0.
+/// Commands of metadata group 0, which holds the cluster state.
 pub const CLUSTER_COMMAND_COUNTS: VariantCounts = VariantCounts(&[15, 27, 44]);
-/// Queries of group 0.
+/// Queries of metadata group 0.
 pub const CLUSTER_QUERY_COUNTS: VariantCounts = VariantCounts(&[4, 11, 18]);
-/// Commands of the metadata groups other than group 0.
+/// Commands of the other metadata groups, which hold the object index.
 pub const INDEX_COMMAND_COUNTS: VariantCounts = VariantCounts(&[9, 10, 21]);
-/// Queries of the metadata groups other than group 0.
+/// Queries of the metadata groups that hold the object index.
 pub const INDEX_QUERY_COUNTS: VariantCounts = VariantCounts(&[9, 13, 22]);
 
 impl VariantCounts {

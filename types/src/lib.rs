@@ -2,8 +2,9 @@
 //! service's messages, and limits.
 //!
 //! Start with [`Manifest`], which describes an object version, and [`StripeRow`], which locates a
-//! stripe's shards. [`record`] is a shard's layout on disk, [`shard_service`] and [`native`] are
-//! the protocols of nodes and RDMA clients, and [`limits`] has the sizes and bounds.
+//! stripe's shards. [`record`] defines a shard's layout on disk. [`shard_service`] is the protocol
+//! that storage nodes serve, and [`native`] is the protocol between RDMA clients and gateways.
+//! [`limits`] defines the sizes and bounds.
 //!
 //! This crate defines the encodings of data on disk and on the network. It never does I/O, blocks
 //! or reads a clock.

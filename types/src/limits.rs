@@ -13,7 +13,7 @@ pub const TOTAL_SHARDS: usize = DATA_SHARDS + PARITY_SHARDS;
 
 /// Largest payload of one shard, bytes (*stored*).
 pub const SHARD_BYTES_MAX: usize = 1 << 20;
-/// Smallest payload of one shard, bytes (*stored*). A shard of this size and its header fill
+/// Smallest payload of one shard, bytes (*stored*). This payload and the shard's header fill
 /// exactly one disk block, so smaller shards would save no disk space. With this minimum, a small
 /// object spans one or two data shards instead of all ten.
 pub const SHARD_BYTES_MIN: usize = 3904;
@@ -59,8 +59,8 @@ pub const BUCKETS_PER_USER_MAX: usize = 1000;
 /// the whole configuration is sent in one message.
 pub const CONFIG_BYTES_MAX: usize = 3 << 20;
 
-// Replicas enforce the next six limits when they apply a command, so changing one needs a new
-// feature level.
+// Metadata replicas enforce the next six limits when they apply a Raft command. All replicas must
+// agree on the outcome, so changing one of these limits needs a new feature level.
 /// Maximum total number of buckets, bucket settings, access keys and identity documents in a
 /// cluster.
 pub const CONFIG_ENTRIES_MAX: u64 = 1_000_000;
@@ -90,9 +90,9 @@ pub const KEY_SLOTS: u16 = 1024;
 /// Largest message of the metadata service, bytes. The limit does not apply to shard service
 /// messages, which are RDMA SENDs of at most 16 KiB.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// Largest response to a group 0 query, bytes, for clients that support
-/// [`LARGE_RESPONSES_LEVEL`](crate::level::LARGE_RESPONSES_LEVEL). The limit is high because the cluster map
-/// and the status report grow with the cluster.
+/// Largest response of metadata group 0 (the cluster state), bytes, for clients that support
+/// [`LARGE_RESPONSES_LEVEL`](crate::level::LARGE_RESPONSES_LEVEL). The limit is high because the
+/// cluster map and the status report grow with the cluster.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Default number of staging slots (buffers that each receive one shard) that a node grants each
@@ -106,8 +106,8 @@ pub const NODE_DOWN_AFTER_MS: u64 = 3000;
 /// Time without a heartbeat after which a node is marked out and its shards are rebuilt elsewhere,
 /// milliseconds.
 pub const NODE_OUT_AFTER_MS: u64 = 600_000;
-/// Time without contact after which a gateway's lease is revoked, milliseconds. Deleted data that
-/// the gateway might still have been reading can then be freed.
+/// Time without contact after which the metadata service revokes a gateway's session lease,
+/// milliseconds. Until then, deleted data is kept if that gateway might still be reading it.
 pub const GATEWAY_OUT_AFTER_MS: u64 = 86_400_000;
 /// Interval between a node's heartbeats, milliseconds.
 pub const NODE_HEARTBEAT_MS: u64 = 500;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 /// Minimum interval between repeats of a line.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of distinct lines tracked. Further lines share one entry, so that lines with
-/// varying text cannot flood the log.
+/// Maximum number of distinct lines tracked. All further lines are rate limited together, as if
+/// they were one line, so that lines with varying text cannot flood the log.
 const TRACKED_LINES_MAX: usize = 256;
 
 /// Tracks when each line was last logged.
@@ -23,8 +23,8 @@ struct LastLogged {
 }
 
 impl LogLimiter {
-    /// Decides whether `line` should be logged now. If so, returns the number of repeats suppressed
-    /// since the line was last logged.
+    /// Records one occurrence of `line`. Returns `None` if the line should be suppressed. Otherwise
+    /// returns the number of repeats suppressed since the line was last logged.
     pub fn should_log(&mut self, line: &str, now: Instant) -> Option<u64> {
         let has_interval_elapsed =
             |entry: &LastLogged| now.saturating_duration_since(entry.time) >= REPEAT_INTERVAL;

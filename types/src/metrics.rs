@@ -1,7 +1,7 @@
 //! Latency histograms and the metrics that processes report for operators.
 //!
-//! Recording a sample takes a few atomic additions. Processes send the counts of the histogram
-//! buckets without their bounds, so the bounds must never change.
+//! Recording a sample takes a few atomic additions. Processes send only the count of each histogram
+//! bucket, not its bounds, so the bounds must never change.
 
 use crate::{DiskId, MetaGroupId};
 use serde::{Deserialize, Serialize};
@@ -104,7 +104,7 @@ impl HistogramSnapshot {
         }
     }
 
-    /// Merges `other` into this snapshot.
+    /// Adds the samples of `other` to this snapshot.
     pub fn add(&mut self, other: &Self) {
         for (count, other_count) in self.counts.iter_mut().zip(other.counts) {
             *count = count.saturating_add(other_count);
@@ -117,20 +117,20 @@ impl HistogramSnapshot {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiskMetrics {
     pub disk: DiskId,
-    /// Latency of batched record writes.
+    /// Latency of batched shard writes.
     pub writes: HistogramSnapshot,
     /// Latency of flushes. Each batched write is followed by one flush.
     pub flushes: HistogramSnapshot,
     /// Latency of batched shard reads.
     pub reads: HistogramSnapshot,
-    /// Number of queued record writes and reads.
+    /// Number of queued shard writes and reads.
     pub waiting: u64,
     /// Time since the current write, flush or read started, in milliseconds. It reveals a hung
     /// operation, which the histograms miss because they count only completed operations.
     pub busy_ms: u64,
     /// Number of failed writes, flushes and reads.
     pub errors: u64,
-    /// Number of segments still to be scanned during a rebuild of the disk's shard index.
+    /// Number of segment files still to be scanned during a rebuild of the disk's shard index.
     pub unread_segments: u64,
 }
 
@@ -139,7 +139,7 @@ pub struct DiskMetrics {
 pub struct ReplicaMetrics {
     /// Latency of batched Raft log writes, including the flush.
     pub flushes: HistogramSnapshot,
-    /// Commit latency for each group that the replica leads.
+    /// Commit latency for each metadata group that the replica leads.
     pub commits: Vec<(MetaGroupId, HistogramSnapshot)>,
 }
 

@@ -150,8 +150,8 @@ impl ChecksumKind {
     }
 }
 
-/// A checksum of an object or part, either sent by the client and verified, or computed by the
-/// gateway.
+/// A checksum of an object or part. Either the client sent it and the gateway verified it, or the
+/// gateway computed it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Checksum {
     pub kind: ChecksumKind,

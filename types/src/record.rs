@@ -1,4 +1,5 @@
-//! The shard record: a shard's layout in a staging slot and, byte for byte, on disk.
+//! The shard record: the layout of a shard on disk. The same bytes arrive in a staging slot, the
+//! node's buffer for receiving one shard.
 //!
 //! ```text
 //!      0  stamp, 64 bytes, written by the node that stores it
@@ -15,13 +16,13 @@
 //!
 //! All numbers are little-endian; each crc64 (CRC-64/NVME) covers the 56 bytes before it.
 //!
-//! The gateway leaves the stamp zeroed, and sends header, table and payload in one RDMA WRITE. The
-//! node revokes write access to the slot, verifies the record, fills in the stamp, and appends the
-//! record to a segment.
+//! The gateway leaves the stamp zeroed, and sends header, block table and payload in one RDMA
+//! WRITE. The node revokes write access to the slot, verifies the record and fills in the stamp. It
+//! then appends the record to a segment (a data file on the disk).
 //!
-//! The digest covers the stripe id, index, length and block table, so it stays the same when a
-//! shard is copied to another disk. The header and stamp record where *this* copy belongs, so that
-//! misdirected writes and stale copies can be detected.
+//! The digest covers the stripe id, shard index, payload length and block table, so it stays the
+//! same when a shard is copied to another disk. The header names the intended disk, and the stamp
+//! names the position on that disk. They reveal misdirected writes and stale records.
 
 use crate::codec::{DecodeError, FieldReader};
 use crate::limits::{
@@ -61,13 +62,13 @@ pub struct ShardHeader {
     pub payload_bytes: u32,
     /// The epoch of the cluster map from which `disk` was chosen.
     pub epoch: Epoch,
-    /// The disk on which this copy is meant to be stored.
+    /// The disk on which this record is meant to be stored.
     pub disk: DiskId,
     /// [`shard_digest`] of the stripe id, shard index, payload length and block CRCs.
     pub digest: Digest,
 }
 
-/// The first 64 bytes of a shard record, which record its position on disk. The node fills them in
+/// The first 64 bytes of a shard record, which hold its position on disk. The node fills them in
 /// when it appends the record to a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stamp {

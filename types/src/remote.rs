@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 /// A range of a peer's registered memory, with the remote key that grants access to exactly this
 /// range.
 ///
-/// The access is valid only on the connection on which it was granted, only for the granted
-/// operation (RDMA READ or WRITE), and only until it is revoked or expires.
+/// The key is valid only on the connection on which it was granted, and only for the granted
+/// operation (RDMA READ or WRITE). It stops working when the grant is revoked or expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Remote {
     /// Start of the range, in the granting side's address space.

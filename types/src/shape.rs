@@ -13,10 +13,12 @@ use crate::record::record_bytes;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// The fixed cost of writing one shard (a message, a flush and a shard index entry), expressed as
-/// bytes of disk space. [`Shape::cheapest`] accepts up to this much extra disk space to write one
-/// shard fewer. The value must be below 16 KiB. Otherwise a 4 KiB object would be stored as 1+4 (40
-/// KiB, since the record header pushes each shard into a second block) instead of 2+4 (24 KiB).
+/// The fixed cost of writing one shard (a message, a flush and an entry in the disk's index),
+/// expressed as bytes of disk space. [`Shape::cheapest`] accepts up to this much extra disk space
+/// to write one shard fewer.
+///
+/// The value must be below 16 KiB, so that a 4 KiB object is stored as 2+4 (24 KiB). As 1+4 it
+/// takes 40 KiB, because each shard and its header then need two disk blocks.
 const WRITE_COST_BYTES: usize = 12 << 10;
 
 /// The number of data shards that a stripe stores, from 1 to 10. Wider shapes compare as greater.
@@ -69,9 +71,9 @@ impl Shape {
         self.data_shards() * SHARD_BYTES_MAX
     }
 
-    /// Returns the payload size of each shard of a stripe that holds `data_bytes`: that size
-    /// divided by the number of data shards, rounded up to whole cache lines, and at least
-    /// `SHARD_BYTES_MIN`.
+    /// Returns the payload size of each shard of a stripe that holds `data_bytes`. The data is
+    /// divided evenly among the data shards. The result is rounded up to whole cache lines, and is
+    /// at least `SHARD_BYTES_MIN`.
     pub fn shard_bytes(self, data_bytes: usize) -> usize {
         data_bytes
             .div_ceil(self.data_shards())
@@ -89,8 +91,8 @@ impl Shape {
         disk_bytes / self.total_shards() as u64 * self.data_shards() as u64
     }
 
-    /// Returns the shape among `shapes` that stores `data_bytes` at the lowest cost in writes and
-    /// disk space. The result never takes more space than the widest of `shapes`.
+    /// Returns the allowed shape that stores `data_bytes` at the lowest cost in writes and disk
+    /// space. The result never takes more space than the widest allowed shape.
     pub fn cheapest(shapes: &RangeInclusive<Self>, data_bytes: usize) -> Self {
         let widest_shape = *shapes.end();
         let is_candidate = |shape: &Self| {

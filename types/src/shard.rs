@@ -1,4 +1,5 @@
-//! Types used by both the shard service and direct reads: shard references and shard errors.
+//! Shard references and shard errors. They have their own module because both the shard service
+//! protocol and direct reads (from node to client) use them.
 
 use crate::{Digest, DiskId, ShardIndex, StripeId};
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,7 @@ pub struct ShardRef {
 /// Why a shard could not be stored or fetched.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ShardError {
-    /// The record or request violates the protocol.
+    /// The request, or the shard record sent with it, violates the protocol.
     #[error("malformed shard request")]
     Malformed,
     /// The received data does not match its header.
@@ -45,8 +46,8 @@ pub enum ShardError {
     /// The node is overloaded; retry later or elsewhere.
     #[error("the node is overloaded")]
     Overloaded,
-    /// Since the sender's map epoch, the placement group has assigned this shard index to another
-    /// disk, so the sender must fetch a newer map. This is not a node failure, and nothing was
+    /// The sender's cluster map is out of date: the placement group now assigns this shard index to
+    /// another disk. The sender must fetch a newer map. This is not a node failure, and nothing was
     /// stored.
     #[error("the sender's cluster map is stale: the shard is now assigned to another disk")]
     StaleEpoch,

@@ -1,19 +1,21 @@
-//! The shard service protocol between a gateway (or a repairing node) and a node, over the fabric.
+//! The shard service protocol, which a storage node serves over the RDMA transport (the fabric).
+//! Its client is a gateway, or another node that is repairing shards.
 //!
-//! **Storing a shard** takes one round trip and no request message. The node grants staging slots
-//! in advance. The client RDMA-WRITEs a record ([`crate::record`], without its trailing padding) to
-//! the start of a slot, with the slot number as immediate data. The node revokes the grant, then
-//! verifies and persists the record. Only then does it respond with [`FromNode::Stored`] and the
-//! slot's next grant.
+//! **Storing a shard** takes one round trip and no request message. The node grants the client
+//! write access to staging slots in advance; each slot is a buffer for one shard. The client
+//! RDMA-WRITEs a shard record ([`crate::record`], without its trailing padding) to the start of a
+//! slot, with the slot index as immediate data. The node revokes the grant, then verifies and
+//! persists the record. Only then does it respond with [`FromNode::Stored`] and the slot's next
+//! grant.
 //!
 //! **Fetching** takes one request, which grants a range of client memory. The node RDMA-WRITEs the
 //! requested blocks into that range, then responds with [`FromNode::Fetched`] and the shard's block
-//! table. The client verifies the table against the shard's expected digest. With
-//! [`ToNode::FetchUnverified`], only the client verifies the blocks. A lost shard is requested with
-//! [`ToNode::Reconstruct`], and delivered in the same way.
+//! table (one CRC per block). The client verifies the table against the shard's expected digest.
+//! With [`ToNode::FetchUnverified`], only the client verifies the blocks. A lost shard is requested
+//! with [`ToNode::Reconstruct`], and delivered in the same way.
 //!
 //! **Direct reads** ([`crate::direct`]): a gateway instructs a node to write a range of a shard to
-//! an external client ([`ToNode::Deliver`]).
+//! an external S3 client ([`ToNode::Deliver`]).
 //!
 //! **Restoring lost metadata** from the backups on the nodes' disks needs only listing
 //! ([`ToNode::ListCopies`]) and fetching. Without metadata, the restore tool does not know which
@@ -134,10 +136,9 @@ pub enum ToNode {
         /// Echoed in the response.
         request: u32,
     },
-    /// Like `Fetch`, but includes the sender's map epoch, so that the node can distinguish a moved
-    /// shard from a missing one.
+    /// Like `Fetch`, but includes the epoch of the sender's cluster map, so that the node can
+    /// distinguish a moved shard from a missing one.
     FetchAtEpoch {
-        /// Epoch of the sender's map.
         epoch: Epoch,
         /// Echoed in the response.
         request: u32,
@@ -153,7 +154,7 @@ pub enum ToNode {
     /// block table, and checks the blocks only if the shard is marked as damaged. If the sender
     /// finds a mismatch, it sends `Verify` for the shard.
     FetchUnverified {
-        /// Epoch of the sender's map.
+        /// Epoch of the sender's cluster map.
         epoch: Epoch,
         /// Echoed in the response.
         request: u32,
@@ -165,8 +166,9 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly `bytes` long.
         destination: Remote,
     },
-    /// Lists the shard copies stored on a disk. Used to restore lost metadata. Nodes older than
-    /// feature level 3 do not support this request.
+    /// Lists the shards stored on a disk. Each entry is called a copy, because other disks may hold
+    /// the same shard. Used to restore lost metadata. Nodes older than feature level 3 do not
+    /// support this request.
     ListCopies {
         /// Echoed in the response.
         request: u32,
@@ -182,7 +184,7 @@ pub enum ToNode {
     Reconstruct {
         /// Echoed in the response.
         request: u32,
-        /// The stripe's row from its metadata group.
+        /// The stripe's metadata, which locates its other shards.
         row: Box<StripeRow>,
         index: ShardIndex,
         /// Destination of the WRITE; exactly the shard's length.
@@ -196,8 +198,9 @@ pub enum ToNode {
         /// Offset of the chunk, in bytes.
         offset: u32,
     },
-    /// Like `FetchUnverified` for each range, with one WRITE and one response. A node that is short
-    /// of memory responds with `Overloaded` instead of waiting. Requires feature level 4.
+    /// Fetches several ranges with one WRITE and one response. The sender verifies the block CRCs,
+    /// as with `FetchUnverified`. A node that is short of memory responds with `Overloaded` instead
+    /// of waiting. Requires feature level 4.
     FetchMany {
         /// Echoed in the response.
         request: u32,
@@ -211,7 +214,7 @@ pub enum ToNode {
     /// Asks for the node's endpoints and capabilities for direct reads. This request, `Deliver` and
     /// `StartWrite` need feature level 4.
     ClientAccess { request: u32 },
-    /// Instructs the node to write a chunk to an external client.
+    /// Instructs the node to write a range of a shard (a chunk) to an external S3 client.
     Deliver { request: u32, delivery: Delivery },
     /// Tells the node to start writing a chunk to a client's dynamically connected (DC) target. The
     /// node must have reported the chunk as ready in its response to `Deliver`.
@@ -247,33 +250,28 @@ pub enum FromNode {
     },
     /// Response to a fetch. On success, the blocks are already in the client's memory.
     Fetched {
-        /// Id of the request.
         request: u32,
         /// On success, the shard's payload length and block table.
         result: Result<ShardChecksums, ShardError>,
     },
     /// Response to `Verify`. `Ok` means that the shard is present, intact and has the right digest.
     Verified {
-        /// Id of the request.
         request: u32,
         /// In request order.
         results: Vec<Result<(), ShardError>>,
     },
     /// Response to `Status`.
     Status {
-        /// Id of the request.
         request: u32,
         disks: Vec<DiskStatus>,
     },
     /// Response to `ListCopies`.
     Copies {
-        /// Id of the request.
         request: u32,
         result: Result<ShardCopyPage, ShardError>,
     },
     /// A chunk of the node's encoded [`Topology`].
     Topology {
-        /// Id of the request.
         request: u32,
         /// Only the last chunk is shorter than [`TOPOLOGY_CHUNK_BYTES`]. An empty chunk at offset 0
         /// means that the node has no topology.
@@ -282,7 +280,6 @@ pub enum FromNode {
     /// Response to `FetchMany`. If a range failed, its part of the destination has unspecified
     /// contents.
     FetchedMany {
-        /// Id of the request.
         request: u32,
         /// In request order.
         results: Vec<Result<ShardChecksums, ShardError>>,
@@ -351,7 +348,8 @@ impl FromNode {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Topology {
     /// When the node first saw this topology, in milliseconds since the Unix epoch. Used to find
-    /// the newest topology. Map epochs cannot serve that purpose, because a restore rewinds them.
+    /// the newest topology. Cluster map epochs cannot serve that purpose, because a restore rewinds
+    /// them.
     pub changed_ms: u64,
     /// The advertised endpoints of each node.
     pub nodes: BTreeMap<NodeId, Vec<String>>,
@@ -376,7 +374,7 @@ pub struct CopyKey {
 pub struct ShardCopyPage {
     /// Keys in order, each with its shard's payload length. May be empty even if more pages follow.
     pub entries: Vec<(CopyKey, u32)>,
-    /// Cursor for the next page; `None` on the last.
+    /// `None` on the last page.
     pub next: Option<CopyKey>,
 }
 
@@ -397,7 +395,7 @@ pub struct DiskStatus {
     pub healthy: bool,
     /// Number of shards stored.
     pub shards: u64,
-    /// Bytes used by records.
+    /// Bytes used by the stored shards, including their headers and padding.
     pub used_bytes: u64,
     /// Total capacity for shards, in bytes. Less than the disk's nominal capacity if its file
     /// system currently has too little free space.

@@ -13,7 +13,8 @@ use std::fmt;
 use std::ops::{Bound, Index, RangeBounds};
 use std::sync::Arc;
 
-/// A tree node with more than this many slots (keys with their values or children) is split.
+/// A tree node is split when it has more than this many slots. A slot is a key together with its
+/// value or child node.
 const SLOTS_MAX: usize = 32;
 /// A node with fewer than this many slots is merged with a sibling.
 const SLOTS_MIN: usize = SLOTS_MAX / 4;
@@ -53,8 +54,8 @@ impl<K, V> Clone for Slot<K, V> {
 }
 
 impl<K, V> Slot<K, V> {
-    /// Builds child nodes from `slots`, and returns one parent slot for each node. There is no node
-    /// if `slots` is empty, two if `slots` is too long for one node, and otherwise one.
+    /// Packs `slots` into tree nodes, and returns the parent's slot for each node. Builds one node,
+    /// or two if `slots` is too long for one, or none if `slots` is empty.
     fn into_parent_slots(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
         let upper_half = if slots.len() > SLOTS_MAX {
             slots.split_off(slots.len() / 2)
@@ -165,12 +166,10 @@ fn remove<K: Borrow<Q>, V, Q: Ord + ?Sized>(node: &mut Node<K, V>, key: &Q) -> A
 }
 
 impl<K, V> SharedMap<K, V> {
-    /// The number of entries.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -194,7 +193,6 @@ impl<K, V> SharedMap<K, V> {
 }
 
 impl<K: Ord, V> SharedMap<K, V> {
-    /// The value of `key`.
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
@@ -228,7 +226,6 @@ impl<K: Ord, V> SharedMap<K, V> {
         }
     }
 
-    /// Whether `key` has a value.
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
         K: Borrow<Q>,

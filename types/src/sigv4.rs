@@ -1,7 +1,7 @@
 //! AWS Signature Version 4: signing keys, canonical requests and the strings to sign.
 //!
-//! Shared by everything that signs (the SDK, the KMS client) or verifies (IAM and STS calls,
-//! browser forms, streamed chunks, the native login). See
+//! Shared by the code that signs requests (the SDK, the KMS client) and the code that verifies them
+//! (IAM and STS calls, browser POST uploads, streamed chunks, the S3 over RDMA login). See
 //! <https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html>.
 
 use crate::rdma_token::Hexadecimal;
@@ -36,7 +36,7 @@ impl SigningKey {
         parts.fold(date_key, |key, part| Self(key.sign(part.as_bytes()).into()))
     }
 
-    /// Signs `text`, which is a SigV4 "string to sign".
+    /// Returns the HMAC-SHA256 of `text` under this key.
     pub fn sign(&self, text: &[u8]) -> [u8; 32] {
         hmac_sha256(&*self.0, text)
     }
@@ -146,8 +146,8 @@ impl Signer<'_> {
     }
 }
 
-/// The string to sign for a chunk of a streamed body. `previous_signature` is the signature of the
-/// preceding chunk, or of the request's headers.
+/// Returns the string to sign for a chunk of a streamed body. `previous_signature` is the signature
+/// of the preceding chunk. For the first chunk, it is the signature of the request's headers.
 pub fn chunk_string_to_sign(
     timestamp: &str,
     scope: &str,

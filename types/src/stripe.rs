@@ -20,12 +20,12 @@ pub struct StripeRow {
     /// The stripe's placement group. Shard *i* is on the group's *i*-th disk, unless `overrides`
     /// has an entry for that shard.
     pub group: PlacementGroupId,
-    /// The map epoch at which the stripe was written.
+    /// The epoch of the cluster map when the stripe was written.
     pub epoch: Epoch,
     /// Bytes of object data, from 1 to [`Shape::data_bytes_max`]. Any remaining space in the data
     /// shards is padded with zeros.
     pub data_bytes: u32,
-    /// Bytes of the stripe's data that are still referenced by manifests.
+    /// Bytes of the stripe's data that object versions still refer to.
     pub live_bytes: u32,
     /// The digest of each shard, or [`StripeRow::OMITTED_DIGEST`].
     pub digests: [Digest; TOTAL_SHARDS],
@@ -34,13 +34,13 @@ pub struct StripeRow {
 }
 
 impl StripeRow {
-    /// Placeholder digest for a data shard that a shortened stripe does not store. It is part of
-    /// the on-disk format from feature level 4 on. No real digest has this value, so rows written
-    /// at earlier levels are read as 10+4 stripes.
+    /// Placeholder digest for a data shard that the stripe omits, because the stripe has fewer than
+    /// 10 data shards. The placeholder is part of the on-disk format from feature level 4 on. No
+    /// real digest has this value, so rows written at earlier levels are read as 10+4 stripes.
     pub const OMITTED_DIGEST: Digest = Digest(*b"shard not stored");
 
-    /// Returns the stripe's shape, derived from the number of data shards before the first omitted
-    /// one.
+    /// Returns the stripe's shape: the number of data shards that it stores. These are the shards
+    /// before the first omitted one.
     pub fn shape(&self) -> Shape {
         let is_next_shard_omitted =
             |shape: &Shape| self.digests.get(shape.data_shards()) == Some(&Self::OMITTED_DIGEST);

@@ -1,9 +1,9 @@
 //! A process-wide scale factor for all durations that depend on the machine's speed.
 //!
-//! Timeouts, hedge delays and heartbeat intervals are specified for a typical machine, and pass
-//! through [`Scaled::scaled`] where they are used. On an emulated or overloaded machine, a factor
-//! above 1 lengthens all these durations in proportion, so that slowness is not mistaken for
-//! failure.
+//! Timeouts, heartbeat intervals and the delays before hedged requests are specified for a typical
+//! machine. Code that uses such a duration first calls [`Scaled::scaled`] on it. On an emulated or
+//! overloaded machine, a factor above 1 lengthens all these durations in proportion, so that
+//! slowness is not mistaken for failure.
 //!
 //! Limits that are unrelated to speed, such as the lifetime of a signature or of an RDMA memory
 //! grant, are not scaled. Neither are delays whose only purpose is to avoid redundant work.

@@ -1,4 +1,4 @@
-//! Object versions: their ids, and the mutable attributes stored alongside each manifest.
+//! Object versions: their ids and their mutable attributes, such as tags, Object Lock and ACLs.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,8 +18,9 @@ pub enum Versioning {
     Suspended,
 }
 
-/// The attributes of a version, stored alongside its manifest. New fields may be appended to this
-/// struct; in older records, those fields take their default values.
+/// The mutable attributes of an object version, stored alongside its immutable manifest. New fields
+/// may be appended to this struct. When older data is decoded, those fields take their default
+/// values.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Attributes {
     /// The version id. An object that was stored before tenfour supported versioning counts as the
@@ -27,8 +28,8 @@ pub struct Attributes {
     pub id: VersionId,
     /// Whether this is a delete marker, which has no data.
     pub is_marker: bool,
-    /// When the version became noncurrent, in milliseconds since the Unix epoch. 0 for the current
-    /// version, and if the time was not recorded.
+    /// When the version became noncurrent, in milliseconds since the Unix epoch. 0 if the version
+    /// is current or the time was not recorded.
     pub replaced_ms: u64,
     /// Object tags, in the order in which the client sent them.
     pub tags: Vec<(String, String)>,
@@ -65,7 +66,8 @@ pub struct Encryption {
 pub enum EncryptionKind {
     /// A key that the cluster manages (SSE-S3).
     S3,
-    /// A key that the client named, held by a key service or in the cluster's keyring (SSE-KMS).
+    /// A key that the client named (SSE-KMS). It is held by an external key management service or
+    /// in the cluster's keyring.
     Kms,
     /// A key that the client sends with each request (SSE-C).
     Customer,

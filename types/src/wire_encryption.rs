@@ -15,8 +15,8 @@ static PROCESS_MODE: AtomicU8 = AtomicU8::new(0);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WireEncryption {
-    /// Encrypts connections between hosts if the peer supports encryption, and connections within a
-    /// host if the peer asks for it.
+    /// Encrypts connections between hosts if the peer supports encryption. Encrypts connections
+    /// within a host only if the peer asks for it.
     #[default]
     Auto,
     /// Encrypts even within a host, and rejects peers that support only plaintext.

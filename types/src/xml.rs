@@ -1,7 +1,8 @@
 //! Reads S3's XML responses with `quick-xml`.
 //!
-//! Lookups tolerate malformed text after the matching element, because error bodies may be
-//! truncated or come from a proxy. Only [`has_complete_root`] requires a complete document.
+//! The lookup functions tolerate malformed text after the element that they find, because error
+//! bodies may be truncated or come from a proxy. Only [`has_complete_root`] requires a complete
+//! document.
 
 use quick_xml::Reader;
 use quick_xml::escape::unescape;
@@ -22,8 +23,8 @@ pub fn elements_with_any_name<'a, const N: usize>(
     xml: &'a str,
     names: [&'a str; N],
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    // Strip any byte order mark. The reader's positions do not count it, so it would shift the
-    // slices below.
+    // Strip any byte order mark. The XML reader's offsets do not count the mark, so they would not
+    // match the offsets in `xml`.
     let xml = xml.trim_start_matches('\u{feff}');
     let mut reader = Reader::from_str(xml);
     let config = reader.config_mut();

@@ -8,7 +8,8 @@
 use crate::source::{files, split_code_and_comments};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The simulated kernel is exempt: as in a real kernel, its modules depend on each other.
+/// Crates that are not checked. The chaos simulator's kernel is exempt because its modules depend
+/// on each other, as in a real kernel.
 const EXCLUDED_CRATES: &[&str] = &["chaos/sim/kernel"];
 
 /// A module's path within its crate; empty for the crate root.
@@ -107,10 +108,10 @@ impl CrateImports {
             .or(Some(current_module))
     }
 
-    /// Returns the imports that form cycles between sibling modules.
+    /// Returns a description of each import that is part of a cycle between sibling modules.
     fn find_cycle_imports(&self) -> Vec<String> {
-        // One graph per parent module: child -> sibling that it uses -> one example of such an
-        // import.
+        // One import graph per parent module. A graph maps each child module to the siblings that
+        // it imports, with one example import for each sibling.
         let mut graphs: BTreeMap<ModulePath, BTreeMap<String, BTreeMap<String, String>>> =
             BTreeMap::new();
         for (importing_module, imported_paths) in &self.imported_paths {

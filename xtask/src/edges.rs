@@ -1,9 +1,9 @@
-//! Enforces the allowed dependencies between workspace crates, and restricts some external crates
-//! to certain workspace crates.
+//! Enforces the allowed dependencies between workspace crates. Also restricts which workspace
+//! crates may use certain external crates.
 //!
 //! `docs/ARCHITECTURE.md` gives the reasons. Dev-dependencies are ignored, since a test may need to
-//! use any other crate. It is an error if a workspace crate, or a dependency between two of them,
-//! is missing from `ALLOWED_DEPENDENCIES`.
+//! use any other crate. `ALLOWED_DEPENDENCIES` must list every workspace crate, and every
+//! dependency between two of them.
 
 use serde::Deserialize;
 use std::collections::BTreeSet;

@@ -55,8 +55,8 @@ pub fn files(wanted_extension: &str) -> Vec<(String, String)> {
     matching_files
 }
 
-/// Splits a file's text into two strings. The first is the code, without comments and without the
-/// contents of literals. The second is the comments.
+/// Splits Rust source into `(code, comments)`. In the code, comments are removed and each string or
+/// character literal is replaced by `""`.
 pub fn split_code_and_comments(text: &str) -> (String, String) {
     let (mut code, mut comments) = (String::new(), String::new());
     let mut rest = text;

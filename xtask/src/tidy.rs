@@ -70,9 +70,9 @@ fn lint_violations(path: &str, text: &str) -> Vec<String> {
     messages
 }
 
-/// Returns the paths that a document references. Relative link targets are resolved from the
-/// document's directory. Paths in backticks that start with a crate directory are resolved from the
-/// workspace root.
+/// Returns the paths that a Markdown document references. A relative link is resolved from the
+/// document's directory. A path in backticks counts only if it starts with a crate directory, and
+/// is resolved from the workspace root.
 fn referenced_paths(document_path: &str, text: &str) -> Vec<PathBuf> {
     let dir = workspace_root()
         .join(document_path)
@@ -149,8 +149,8 @@ fn file_stems(dir: &str) -> BTreeSet<String> {
 }
 
 /// Each fuzz target needs a program in `fuzz/fuzz_targets`, a corpus, and a test that replays the
-/// corpus under `cargo test`. The replay test fails without a corpus, and a corpus without a
-/// program is never fuzzed.
+/// corpus under `cargo test`. Without the corpus, the replay test fails. Without the program, the
+/// target is never fuzzed.
 #[test]
 fn every_fuzz_target_has_program_corpus_and_replay_test() {
     let manifest = fs::read_to_string(workspace_root().join("fuzz/Cargo.toml"))

@@ -1,4 +1,4 @@
-//! The account alias and the account's OpenID Connect providers.
+//! The IAM account's alias, and its OpenID Connect identity providers.
 
 use super::Directory;
 use super::changes::{Changes, CreationInfo};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const PROVIDERS_MAX: usize = 100;
 /// Maximum number of client ids (audiences) per provider.
 const CLIENT_IDS_MAX: usize = 100;
-/// Maximum number of thumbprints per provider.
+/// Maximum number of certificate thumbprints per provider.
 const THUMBPRINTS_MAX: usize = 5;
 /// Maximum length of an issuer URL or client id, in characters.
 const URL_OR_CLIENT_ID_CHARS_MAX: usize = 255;

@@ -1,5 +1,6 @@
-//! Changes to IAM documents and access keys. Methods of `Directory` only compute the changes; the
-//! caller commits them atomically.
+//! Changes to IAM documents and access keys. Each IAM entity, such as a user or role, is stored as
+//! one JSON document. Methods of `Directory` only compute the changes; the caller commits them
+//! atomically.
 
 use super::documents::{Document, document_key};
 use super::error::IamError;
@@ -21,8 +22,8 @@ pub enum KeyChange {
     /// The key's user was renamed. The string is the user's new name.
     RenameUser(String),
     Remove,
-    /// Disables the key and destroys its secret. The key's record is kept, because the access key
-    /// id also identifies the user as the owner of buckets and objects.
+    /// Disables the access key and destroys its secret, but keeps its record. Used for a key whose
+    /// id is recorded as the owner of the user's buckets and objects.
     Retire,
 }
 
@@ -31,7 +32,7 @@ pub enum KeyChange {
 pub struct CreationInfo {
     /// Seconds since the Unix epoch.
     pub now_s: u64,
-    /// The entity's unique id: random letters and digits.
+    /// Random letters and digits.
     pub id: String,
 }
 

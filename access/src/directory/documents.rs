@@ -1,7 +1,8 @@
 //! The stored form of IAM entities: one JSON document per user, group, role, managed policy and
 //! identity provider.
 //!
-//! Later releases may add fields. Fields that are missing from an older document default to empty.
+//! The field names are the stored JSON keys, so they must not change. Later releases may add
+//! fields. Fields that are missing from an older document default to empty.
 
 use crate::ACCOUNT;
 use crate::policy::PrincipalIds;
@@ -43,7 +44,8 @@ pub fn document_key<D: Document>(name: &str) -> String {
     format!("{}/{}", D::KIND, name.to_ascii_lowercase())
 }
 
-/// The policies of a user, group or role.
+/// The inline and attached policies of a user, group or role. Their documents store this under
+/// `rights`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicySet {
@@ -90,9 +92,9 @@ pub struct User {
     /// Maps each access key id to the key's creation time, in seconds since the Unix epoch.
     pub keys: BTreeMap<String, u64>,
     /// The user's canonical id, which is recorded as the owner of the user's buckets and objects.
-    /// Buckets, quotas, ACLs and `CanonicalUser` principals refer to it. It equals the user's first
+    /// Quotas, ACLs and `CanonicalUser` principals also refer to it. It equals the user's first
     /// access key id, and stays the same after that key is deleted. Only users created by `tenfour
-    /// admin user add` have one.
+    /// admin user add` have a canonical id.
     pub owner: Option<String>,
 }
 
@@ -111,8 +113,8 @@ pub struct Role {
     pub description: Option<String>,
     /// JSON text of the trust policy, which says who may assume the role.
     pub trust: String,
-    /// Unique ids of the principals named in `trust`. Empty if an older release stored the role;
-    /// principals are then matched by ARN.
+    /// Unique ids of the principals named in `trust`. Empty if an older release stored the role.
+    /// Principals are then matched by ARN.
     #[serde(skip_serializing_if = "PrincipalIds::is_empty")]
     pub trust_ids: PrincipalIds,
     /// Maximum session duration in seconds.
@@ -130,7 +132,7 @@ pub struct ManagedPolicy {
     pub description: Option<String>,
     /// Time of the last update, in seconds since the Unix epoch.
     pub updated_s: u64,
-    /// Versions by number.
+    /// The policy's versions, by version number.
     pub versions: BTreeMap<u32, PolicyVersion>,
     /// Number of the default version, which is the one in effect.
     pub default: u32,

@@ -43,7 +43,6 @@ impl IamError {
         }
     }
 
-    /// Returns the HTTP status code.
     pub fn status(&self) -> u16 {
         match self {
             Self::NoSuchEntity(_) => 404,
@@ -55,7 +54,6 @@ impl IamError {
         }
     }
 
-    /// Returns the error for exceeding the named quota.
     pub(super) fn quota_exceeded(quota: &str, limit: usize) -> Self {
         Self::LimitExceeded(format!("Cannot exceed quota for {quota}: {limit}"))
     }

@@ -1,4 +1,5 @@
-//! Resolves a requester to its principal and parsed policies, and caches the result.
+//! Resolves a requester to its principal and its parsed ("compiled") policies, and caches the
+//! result.
 
 use super::documents::{Document as _, PolicySet, User};
 use super::error::IamError;
@@ -16,7 +17,8 @@ const CACHED_SESSIONS_MAX: usize = 10_000;
 /// policy may contain deny statements.
 const DENY_ALL_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Sid":"CannotBeRead","Effect":"Deny","Action":"*","Resource":"*"}}"#;
 
-/// A policy that neither allows nor denies anything.
+/// A policy that matches no action, and so neither allows nor denies anything. It is the session
+/// policy of a federated user whose token was requested without one.
 const NO_OP_POLICY: &str =
     r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","NotAction":"*","Resource":"*"}}"#;
 
@@ -26,13 +28,11 @@ pub struct Identity {
     pub principal: Principal,
     /// The identity policies, including those of the user's groups.
     pub policies: Vec<Arc<NamedPolicy>>,
-    /// The permissions boundary.
     pub boundary: Option<Arc<NamedPolicy>>,
-    /// The session policies.
     pub session_policies: Vec<Arc<NamedPolicy>>,
     /// The canonical id (an access key id) that is recorded as the owner of this identity's
-    /// buckets. `None` for roles and for users created through IAM; their buckets belong to root,
-    /// the equivalent of the AWS account.
+    /// buckets. `None` for roles and for users created through the IAM API. Their buckets belong to
+    /// root, the equivalent of the AWS account.
     pub owner: Option<String>,
 }
 
@@ -74,8 +74,8 @@ impl Identity {
     }
 }
 
-/// Caches session identities, keyed by the session's access key, for the lifetime of one
-/// `Directory` snapshot.
+/// Caches the identities of STS sessions, keyed by the session's access key. Each `Directory`
+/// snapshot has its own cache.
 #[derive(Debug, Default)]
 pub(super) struct SessionCache(Mutex<HashMap<String, (Session, Arc<Identity>)>>);
 
@@ -104,8 +104,8 @@ impl SessionCache {
     }
 }
 
-/// Parses an identity policy. If parsing fails, returns `DENY_ALL_POLICY` under the same name.
-/// Returns `None` only if that cannot be parsed either.
+/// Parses an identity policy. If `text` is invalid, substitutes `DENY_ALL_POLICY` under the same
+/// name. Returns `None` only if `DENY_ALL_POLICY` itself fails to parse.
 fn compile_identity_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>> {
     let policy = Policy::parse_identity(text)
         .or_else(|_| Policy::parse_identity(DENY_ALL_POLICY))

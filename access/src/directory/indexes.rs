@@ -1,4 +1,4 @@
-//! Secondary indexes of a `Directory`.
+//! Secondary indexes of the IAM `Directory`.
 
 use super::Credential;
 use super::documents::{PolicySet, User};
@@ -29,12 +29,13 @@ pub(super) struct Indexes {
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// Maps an access key to the users whose documents list it.
     pub(super) users_by_key: MultiMap,
-    /// Maps a name to the *unlisted* keys (access keys that appear in no user's document) whose
-    /// implicit user could take that name. Each key is entered under both its display name and its
-    /// access key id.
+    /// An *unlisted* key is an access key that appears in no user's document. It gets an *implicit
+    /// user*, which has no stored document and is named after the key's display name or id.
+    ///
+    /// This maps a name to the unlisted keys whose implicit user could take that name. Each key is
+    /// therefore entered under both its display name and its id.
     pub(super) unlisted_keys_by_name: MultiMap,
-    /// Maps an unlisted key to the name of its implicit user in `Directory::users`. An implicit
-    /// user has no stored document, and is derived from the access key.
+    /// Maps an unlisted key to the name of its implicit user in `Directory::users`.
     pub(super) implicit_user_by_key: SharedMap<String, String>,
     /// Users whose documents cannot be parsed.
     pub(super) unparsable_users: SharedMap<String, ()>,
@@ -66,8 +67,7 @@ impl Indexes {
         })
     }
 
-    /// Whether `key` is a non-root key that appears in no user's document. Such a key gets an
-    /// implicit user (a user without a stored document).
+    /// Whether `key` is a non-root access key that appears in no user's document.
     pub(super) fn is_unlisted(&self, key: &Credential<'_>) -> bool {
         !key.is_root && self.users_by_key.get(key.access_key).next().is_none()
     }

@@ -26,8 +26,8 @@ pub struct AccessKeyInfo<'a> {
 }
 
 impl User {
-    /// Whether the key is retired: it was deleted and can no longer be used, but its id remains
-    /// this user's owner id.
+    /// Whether the access key is retired. A retired key was deleted and no longer authenticates,
+    /// but its id is still recorded as the owner of this user's buckets.
     pub fn is_retired_key(&self, access_key: &str) -> bool {
         self.owner.as_deref() == Some(access_key) && !self.keys.contains_key(access_key)
     }
@@ -42,8 +42,10 @@ impl User {
 
 impl Directory {
     /// Assigns each access key to its user, creating implicit users where needed. `keys` must be
-    /// sorted. Name collisions are detected only within `keys`, so keys whose implicit users could
-    /// get the same name must be passed in the same call.
+    /// sorted.
+    ///
+    /// Name collisions are detected only within one call. Keys whose implicit users could get the
+    /// same name must therefore be passed together.
     pub(super) fn resolve_key_holders(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
         let mut display_name_counts: BTreeMap<String, usize> = BTreeMap::new();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
@@ -90,7 +92,7 @@ impl Directory {
         }
     }
 
-    /// Adds an implicit user (one without a document). Returns the map key of its entry in `users`.
+    /// Adds an implicit user to `users`, and returns the map key of the new entry.
     fn add_implicit_user(&mut self, name: &str, access_key: &str) -> String {
         let entity = Entity {
             name: name.to_owned(),
@@ -107,9 +109,9 @@ impl Directory {
         };
         let mut map_key = name.to_ascii_lowercase();
         if self.users.contains_key(&map_key) {
-            // Two users named after access key ids that differ only in case would get the same
-            // lower-case map key, so append a unique suffix. Ordinary map keys are in lower case,
-            // so the upper-case `KEY` in the suffix cannot collide with them.
+            // The map key is taken. That happens if two implicit users are named after access key
+            // ids that differ only in case. Append the exact id to make the map key unique. The
+            // result cannot collide with an ordinary map key, because `KEY` is in upper case.
             map_key = format!("{map_key}/KEY/{access_key}");
         }
         self.users.insert(map_key.clone(), user.into());
@@ -196,11 +198,11 @@ impl Directory {
         Ok(Changes::default().and_change_key(access_key, KeyChange::SetEnabled(is_enabled)))
     }
 
-    /// Removes an access key. If the key's id is the user's owner id, the key is retired instead
-    /// (disabled, but its record is kept), so that the user keeps their buckets, quota and grants.
+    /// Removes an access key. If the key's id is the user's owner id, retires the key instead: the
+    /// key is disabled, but its record stays. The user thus keeps their buckets, quota and grants.
     ///
-    /// `key_owns_buckets` says whether any bucket records this key's id as its owner. If so, and the id
-    /// is not the user's owner id, the call fails, because those buckets would pass to root.
+    /// `key_owns_buckets` says whether any bucket records this key's id as its owner. Removing such
+    /// a key would pass those buckets to root, so the call fails unless it retires the key.
     pub fn remove_key(
         &self,
         user_name: &str,

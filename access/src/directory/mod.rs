@@ -63,9 +63,9 @@ struct DocumentEntry<D, C> {
 /// A token that identifies one `Directory` snapshot. Tokens are compared by pointer.
 type SnapshotToken = Arc<()>;
 
-/// Caches a value compiled from a document. The value is valid only for the snapshot that computed
-/// it: snapshots share this cache along with the entry, but the value may depend on other
-/// documents, which can differ between snapshots.
+/// Caches a value compiled from a document. Successive snapshots share this cache, but the value
+/// may depend on other documents, which can differ between snapshots. So the value is valid only
+/// for the snapshot that computed it.
 #[derive(Debug)]
 struct CompiledCache<C>(RwLock<Option<(SnapshotToken, C)>>);
 
@@ -116,7 +116,8 @@ pub struct Directory {
 /// The user that an access key belongs to, and whether the key is enabled.
 #[derive(Debug)]
 struct KeyHolder {
-    /// The user's map key in `Directory::users`, normally its name in lower case; `None` for root.
+    /// Key of the user's entry in `Directory::users`, normally the user's name in lower case.
+    /// `None` for root.
     user: Option<String>,
     is_enabled: bool,
 }

@@ -18,7 +18,6 @@ fn is_valid_name(name: &str, max_len: usize) -> bool {
     (1..=max_len).contains(&name.len()) && name.bytes().all(is_allowed_char)
 }
 
-/// Whether `name` is a valid user name.
 pub fn is_valid_user_name(name: &str) -> bool {
     is_valid_name(name, USER_OR_ROLE_NAME_CHARS_MAX)
 }

@@ -217,7 +217,6 @@ impl Directory {
         Changes::put(&policy)
     }
 
-    /// Applies `modify` to a policy's tags.
     pub fn update_policy_tags(
         &self,
         arn: &str,

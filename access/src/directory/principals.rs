@@ -1,7 +1,7 @@
 //! Resolves the principals listed in bucket policies and trust policies.
 //!
-//! As on AWS, a stored policy is bound to the unique ids of the users and roles that it names. The
-//! policy therefore still applies to a user who is renamed, and does not apply to a new user or
+//! As on AWS, a stored policy is *bound* to the unique ids of the users and roles that it names.
+//! The policy therefore still applies to a user who is renamed. It does not apply to a new user or
 //! role that reuses the name of a deleted one.
 
 use super::Directory;
@@ -63,8 +63,8 @@ impl Directory {
         }
     }
 
-    /// Returns the current ARN of the principal with this `id`, or `None` if it was deleted. `arn`
-    /// is the ARN that the principal had when the policy was stored.
+    /// Returns the current ARN of the principal with unique id `id`, or `None` if the principal was
+    /// deleted. `arn` is the ARN that the principal had when the policy was stored.
     fn current_arn(&self, arn: &str, id: &str) -> Option<String> {
         if matches!(self.resolve_principal(arn), ResolvedPrincipal::Id(current_id) if current_id == id)
         {
@@ -139,8 +139,8 @@ impl Directory {
         Ok(ids)
     }
 
-    /// Like [`Self::bind_principals`], but also rejects principals of other accounts. The cluster
-    /// has only one account, and S3 rejects accounts that do not exist.
+    /// Like [`Self::bind_principals`], but also rejects principals of other accounts. S3 rejects a
+    /// bucket policy that names a nonexistent account, and the cluster has only one account.
     pub fn bind_bucket_policy(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut arn_or_account_principals = policy.principals().filter(|principal| {
             matches!(
@@ -215,8 +215,8 @@ impl Directory {
         }
     }
 
-    /// Returns the findings for all inline, managed and trust policies, each with a description of
-    /// its policy.
+    /// Lints all inline, customer managed and trust policies. Returns each finding with a
+    /// description of the policy that it is about.
     pub fn lint_all_policies(&self) -> Vec<(String, Finding)> {
         let mut findings = Vec::new();
         let mut add_findings = |name: String, policy| {

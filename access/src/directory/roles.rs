@@ -74,8 +74,8 @@ impl Directory {
             .ok_or_else(not_found_error)
     }
 
-    /// Returns the role's parsed trust policy. Returns `None` if the policy cannot be parsed; such
-    /// a role cannot be assumed.
+    /// Returns the role's parsed trust policy. Returns `None` if the policy cannot be parsed, in
+    /// which case nobody can assume the role.
     pub fn named_trust_policy(&self, role: &Role) -> Option<NamedPolicy> {
         let name = format!("the trust policy of the role {}", role.entity.name);
         Some(NamedPolicy {
@@ -113,7 +113,6 @@ impl Directory {
         Changes::put(&role)
     }
 
-    /// Applies `modify` to a role's tags.
     pub fn update_role_tags(
         &self,
         name: &str,

@@ -9,7 +9,7 @@ const READ_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allo
 const DENY_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"s3:GetObject","Resource":"*"}}"#;
 const TRUST_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Principal":"*","Action":"sts:AssumeRole"}}"#;
 
-/// Mocks the access keys and IAM documents that metadata group 0 stores.
+/// Mocks the metadata service's storage of access keys and IAM documents.
 #[derive(Default)]
 struct MockStore {
     /// Display name and enabled flag, by access key.
@@ -214,8 +214,8 @@ fn unparsable_policy_denies_access() {
     });
     assert!(store.may_read("A"));
     let original_document = store.documents["user/ann"].clone();
-    // Add an inline policy with an unknown future `Version`. It cannot be parsed, and might contain
-    // a deny.
+    // Add an inline policy with an unknown future `Version`. That policy cannot be parsed and might
+    // contain a deny statement, so all access must be denied.
     let future_format_document = original_document.replace(
         r#""inline":{"#,
         r#""inline":{"later":"{\"Version\":\"2099-01-01\"}","#,

@@ -1,8 +1,8 @@
-//! Builds a new directory snapshot from the previous one and the changed access keys and documents.
-//! The cost is proportional to the size of the change.
+//! Builds a new snapshot of the IAM `Directory` from the previous snapshot, plus the access keys
+//! and documents that have changed. The cost is proportional to the size of the change.
 //!
-//! All gateways must arrive at the same snapshot, so it depends only on the current keys and
-//! documents, never on the order in which they changed.
+//! All gateways must arrive at the same snapshot. The result therefore depends only on the current
+//! keys and documents, never on the order in which they changed.
 
 use super::documents::{
     Account, Document, Group, ManagedPolicy, OidcProvider, Role, User, document_key,
@@ -11,7 +11,8 @@ use super::indexes::StoredCredential;
 use super::{Credential, Directory, DocumentEntry};
 use std::collections::BTreeSet;
 
-/// Returns the names that a key's implicit user could get: the display name and the access key id.
+/// An access key that is in no user's document gets an *implicit user*. Returns the two names that
+/// this user could get, in lower case: the key's display name and its id.
 fn candidate_user_names(key: Credential<'_>) -> [String; 2] {
     [key.display_name, key.access_key].map(str::to_ascii_lowercase)
 }
@@ -33,8 +34,8 @@ impl Directory {
         Self::default().with_updates(keys.map(|key| (key.access_key, Some(key))), documents)
     }
 
-    /// Returns a copy with the given access keys and documents replaced, or removed where the value
-    /// is `None`. Each key or document may be listed only once.
+    /// Returns a new snapshot in which the given access keys and documents are replaced, or removed
+    /// where the value is `None`. Each key or document may be listed only once.
     pub fn with_updates<'a>(
         &self,
         keys: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
@@ -131,9 +132,10 @@ impl Directory {
     }
 
     /// Returns the access keys that may belong to a different user after the given keys and user
-    /// names have changed. A key that is in no user's document gets an implicit user, whose name
-    /// depends on which other keys could take that name. The search therefore also follows keys
-    /// that share a candidate name, transitively.
+    /// names have changed.
+    ///
+    /// An implicit user's name depends on which other keys could take that name. The search
+    /// therefore also follows keys that share a candidate name, transitively.
     fn find_affected_keys<'a>(
         &'a self,
         mut pending_keys: Vec<&'a str>,

@@ -21,6 +21,7 @@ pub struct EntitySpec<'a> {
 
 impl EntitySpec<'_> {
     /// Validates the spec and builds the entity, whose unique id starts with `id_prefix`.
+    /// `parameter_name_for_errors` is the request parameter to blame if the name is invalid.
     pub(super) fn into_entity(
         self,
         parameter_name_for_errors: &str,
@@ -85,10 +86,12 @@ impl Directory {
         Changes::put(self.user(name)?)
     }
 
-    /// Returns the changes that store a user document, with creation time `now_s`, for the newly
-    /// created access key `key`. Returns no changes if the key's display name is already taken or
-    /// is not a valid user name: the key's user is then named after the access key id, which may
-    /// not be a valid document name.
+    /// Stores a document for the user of the newly created access key `key`, with creation time
+    /// `now_s`.
+    ///
+    /// Returns no changes if the key's display name is already taken, or is not a valid user name.
+    /// The user is then named after the access key id, and that id may not be a valid document
+    /// name.
     pub fn persist_user_of_new_key(
         &self,
         key: Credential<'_>,
@@ -144,7 +147,6 @@ impl Directory {
             .fold(changes.and_put(&user)?, add_key_rename))
     }
 
-    /// Applies `modify` to a user's tags.
     pub fn update_user_tags(
         &self,
         name: &str,

@@ -1,4 +1,5 @@
-//! ARN patterns. Each of an ARN's six colon-separated parts is matched separately.
+//! ARN patterns in policies. An ARN has six colon-separated parts, and a wildcard in one part never
+//! matches into the next.
 
 use super::bigrams::Bigrams;
 use super::error::ParseError;
@@ -10,7 +11,7 @@ const PART_COUNT: usize = 6;
 /// A pattern that matches one or more resources.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum ArnPattern {
-    /// `*`
+    /// The pattern `*`, which matches every resource.
     All,
     /// The first five parts have no wildcards or variables, so the whole ARN can be matched as one
     /// string.

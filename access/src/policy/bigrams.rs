@@ -1,12 +1,13 @@
-//! A Bloom filter for quickly skipping statements whose resources cannot match the request. Most
-//! statements do not match.
+//! A Bloom filter for quickly skipping policy statements whose resources cannot match the request.
+//! Most statements do not match.
 //!
-//! A string that matches a pattern contains all of the pattern's literals, and therefore all of
-//! their bigrams (pairs of adjacent bytes). A statement can thus be skipped if one of the
-//! statement's bigrams is missing from the requested resource. A statement's bigrams are computed
-//! when the policy is parsed. The resource's bigrams are computed once per decision. The filter
-//! uses a single hash function. False positives are possible, so a statement that passes the filter
-//! must still be matched in full.
+//! A string that matches a pattern contains all of the pattern's literal parts, and therefore all
+//! of their bigrams (pairs of adjacent bytes). A statement can thus be skipped if one of its
+//! bigrams is missing from the requested resource.
+//!
+//! A statement's bigrams are computed when the policy is parsed. The resource's bigrams are
+//! computed once per decision. The filter uses a single hash function. False positives are
+//! possible, so a statement that passes the filter must still be matched in full.
 
 use crate::Request;
 

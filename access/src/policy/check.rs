@@ -11,11 +11,12 @@ use crate::condition_keys::{
     KeyAvailability, availability, is_identity_provider_key, with_dependent_actions,
 };
 
-/// Reports a statement that has no effect at all, or no effect for one of its principals.
+/// Describes a statement that has no effect, either at all or for one of its principals or
+/// conditions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// The statement's label: `statement "ReadOnly"`, or `statement 2` (its position) if it has no
-    /// `Sid`.
+    /// For example `statement "ReadOnly"`, or `statement 2` (the position) for a statement without
+    /// a `Sid`.
     pub statement: String,
     /// Whether the statement's effect is `Deny`.
     pub is_deny: bool,
@@ -56,8 +57,9 @@ impl Policy {
         Ok(())
     }
 
-    /// Reports the statements that have no effect. `unmatchable_reason` returns the reason why a
-    /// principal cannot match any requester, or `None` if it can match one.
+    /// Returns one finding for each reason why a statement has no effect. The callback
+    /// `unmatchable_reason` explains why a principal can never match a requester. It returns `None`
+    /// for a principal that can match.
     pub(crate) fn findings(
         &self,
         unmatchable_reason: impl Fn(&PolicyPrincipal) -> Option<String>,
@@ -120,8 +122,8 @@ fn is_never_satisfied(statement: &Statement, condition: &Condition) -> bool {
             !with_dependent_actions(actions).any(|action| statement.covers_action(action))
         }
         Some(KeyAvailability::Absent) => true,
-        // S3 requests never supply bucket tag keys. One of them, `aws:ResourceTag/`, is however
-        // supplied by IAM and STS requests, with the tags of a user or role.
+        // S3 requests never supply bucket tag keys. However, IAM and STS requests use
+        // `aws:ResourceTag/` for the tags of a user or role.
         Some(KeyAvailability::BucketTag) => covers_only_s3 || key.starts_with("s3:"),
         // A key that is not an S3 condition key can still be supplied by IAM, STS or an identity
         // provider.

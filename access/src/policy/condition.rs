@@ -11,8 +11,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::cmp::Ordering;
 
-/// The condition key for the source of a copy, with values of the form `bucket/key`. A policy may
-/// write the value with a leading slash, because some clients send it that way.
+/// The condition key for the source object of a server-side copy. Its values have the form
+/// `bucket/key`. A policy may add a leading slash, because some clients send one.
 pub const COPY_SOURCE_KEY: &str = "s3:x-amz-copy-source";
 
 /// One condition operator applied to one condition key.
@@ -29,8 +29,8 @@ pub(super) struct Condition {
 /// How many of the request's values for a key must satisfy the condition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Quantifier {
-    /// The operator has no `ForAllValues:` or `ForAnyValue:` prefix, so the request must have a
-    /// single value for the key.
+    /// The operator has no `ForAllValues:` or `ForAnyValue:` prefix. The request must have exactly
+    /// one value for the key.
     Single,
     All,
     Any,
@@ -188,8 +188,8 @@ impl Condition {
         }
     }
 
-    /// Whether the condition can hold only if the request has the key, with a value that matches
-    /// one listed in the policy.
+    /// Whether the condition holds only for requests that supply the key with one of the values
+    /// that the policy lists.
     pub(super) fn requires_listed_value(&self) -> bool {
         !self.is_negated && !self.if_exists && self.quantifier != Quantifier::All
     }

@@ -3,14 +3,14 @@
 use std::fmt::Display;
 use thiserror::Error;
 
-/// Describes why a policy is invalid, and where in the policy the error is. Uses AWS's error
-/// message if AWS has an equivalent error.
+/// Describes why a policy is invalid, and where the error is. The message is the same as AWS's if
+/// AWS has an equivalent error.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{0}")]
 pub struct PolicyError(pub String);
 
-/// A parse error. Each enclosing element adds itself to the location as the error propagates.
-/// Converts to a `PolicyError`.
+/// A parse error and its location in the policy. As the error propagates, each enclosing policy
+/// element prepends its name to the location. The error is finally converted to a `PolicyError`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ParseError {
     message: String,
@@ -25,7 +25,7 @@ impl ParseError {
         }
     }
 
-    /// Prepends `element` to the error's location.
+    /// `element` is the name of the policy element that encloses the current location.
     pub(super) fn with_location(self, element: impl Display) -> Self {
         let separator = if self.location.is_empty() { "" } else { "." };
         Self {

@@ -18,10 +18,11 @@ pub const TRUST_POLICY_CHARS_MAX: usize = 2_048;
 /// Maximum total size of a session's policies.
 pub const SESSION_POLICY_CHARS_MAX: usize = 2_048;
 
-/// Maximum raw length of any policy in bytes, including whitespace.
+/// Maximum size of any policy in bytes, including whitespace.
 const TEXT_BYTES_MAX: usize = 128 << 10;
 
-/// Returns the size that counts towards the limits: the number of non-whitespace characters.
+/// Returns the policy's size as the `*_CHARS_MAX` limits measure it: the number of non-whitespace
+/// characters.
 pub fn counted_chars(text: &str) -> usize {
     text.chars()
         .filter(|character| !character.is_whitespace())

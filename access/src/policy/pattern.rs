@@ -8,7 +8,7 @@ use crate::condition_keys::normalize;
 use crate::request::Request;
 use crate::{Context, Principal};
 
-/// Maximum number of wildcards and variables in a pattern, to bound the cost of matching.
+/// Per-pattern limit that bounds the cost of matching.
 const WILDCARDS_MAX: usize = 128;
 
 /// The special syntax that is enabled in a pattern.
@@ -210,7 +210,8 @@ fn flush_literal(tokens: &mut Vec<Token>, literal: &mut String) {
     }
 }
 
-/// Parses the `${…}` at the start of `text`. Returns its token and the remaining text.
+/// Parses the `${…}` at the start of `text`. Returns its token and the remaining text. The escapes
+/// `${*}`, `${?}` and `${$}` produce a literal character instead of a variable.
 fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
     let invalid_variable_error = || ParseError::new(format!("Invalid policy variable: {text:?}"));
     let body = text.strip_prefix("${").ok_or_else(invalid_variable_error)?;

@@ -1,5 +1,5 @@
-//! Extracts the buckets and key prefixes that a policy names. They give a user who may not list all
-//! buckets or keys a place to start browsing.
+//! Extracts the buckets and key prefixes that a policy names. A user who is not allowed to list all
+//! buckets or keys can start browsing from these prefixes.
 
 use super::Policy;
 use super::arn::ArnPattern;

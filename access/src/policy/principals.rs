@@ -9,15 +9,15 @@ use crate::{ACCOUNT, Principal, PrincipalKind};
 pub(crate) enum PolicyPrincipal {
     /// `*`
     Wildcard,
-    /// This cluster's account, which matches all of its principals. An `Allow` for the account
-    /// delegates the decision to the requester's identity policies.
+    /// This cluster's account. The entry matches every principal in the account. An `Allow` for the
+    /// account delegates the decision to the requester's identity policies.
     Account,
     /// A user, role or role session, identified by ARN.
     Arn(Box<str>),
-    /// A principal that the policy names by ARN, but that is matched by unique id. `id` is the id
-    /// of the user or role that had the ARN when the policy was stored.
+    /// A user or role that the policy names by ARN, but that is matched by its unique `id`. The ARN
+    /// was resolved to `id` when the policy was stored.
     BoundToId { arn: Box<str>, id: Box<str> },
-    /// A `CanonicalUser` entry: a user's canonical id.
+    /// A user, identified by canonical id.
     Canonical(Box<str>),
     /// An identity provider.
     Federated(Box<str>),
@@ -33,8 +33,9 @@ pub enum PrincipalMatch {
     /// The statement names only the account. The requester's identity policies must also allow the
     /// request.
     Account,
-    /// The statement names the role that the requester assumed or, for a federated user, the user
-    /// who requested its token. The permissions boundary and session policies still apply.
+    /// The statement names the role that the requester assumed. If the requester is a federated
+    /// user, the statement names its issuer: the user who called `GetFederationToken`. The
+    /// permissions boundary and session policies still apply.
     RoleOrIssuer,
     /// The statement's principal is `*`.
     Wildcard,
@@ -137,9 +138,9 @@ impl PolicyPrincipal {
                 }
                 _ => None,
             },
-            // A federated user carries the canonical id of its issuer (the user who requested its
-            // token) only so that its objects have an owner. A statement that names this id
-            // therefore does not match the federated user directly.
+            // A federated user carries its issuer's canonical id only so that its objects have an
+            // owner. A statement that names this id therefore does not match the federated user
+            // directly.
             Self::Canonical(id) => direct_match_if(
                 principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id),
             ),
@@ -170,8 +171,8 @@ pub(super) fn strongest_match(
 /// Whether a `NotPrincipal` list exempts `principal` from the statement.
 ///
 /// Such lists usually name the account as well as individual principals. An account entry therefore
-/// exempts the whole account only if the list names no individual principal. A session is exempt
-/// only if the list names the session itself, not just its role or user.
+/// exempts the whole account only if the list names no individual principal. Naming a role or user
+/// does not exempt its sessions: the list must name the session itself.
 pub(super) fn is_exempt(entries: &[PolicyPrincipal], principal: &Principal) -> bool {
     match strongest_match(entries, principal) {
         Some(PrincipalMatch::Direct | PrincipalMatch::Wildcard) => true,

@@ -9,8 +9,8 @@ use super::statement::Statement;
 use crate::{Context, Principal, Request};
 
 /// Condition keys that make a statement non-public when they are compared with fixed values. The
-/// requester cannot choose the value of any of these keys. Unlike AWS's list, this one omits the
-/// KMS key id, because the requester sets that in a header.
+/// requester cannot choose the value of any of these keys. AWS's list also includes the KMS key id.
+/// It is omitted here, because the requester sets it in a header.
 const RESTRICTING_KEYS: [&str; 12] = [
     "aws:principalorgid",
     "aws:principalarn",
@@ -43,9 +43,9 @@ pub(super) fn is_public(statement: &Statement) -> bool {
 }
 
 fn makes_statement_non_public(condition: &Condition) -> bool {
-    // A condition that an anonymous request satisfies does not restrict access. Test this
-    // explicitly, because anonymous requests do have values for some keys: `aws:userid` is
-    // `anonymous`, for example.
+    // A condition that an anonymous request satisfies does not restrict access. Evaluate the
+    // condition for such a request, because even anonymous requests have values for some keys. For
+    // example, `aws:userid` is `anonymous`.
     let (principal, context) = (Principal::anonymous(), Context::default());
     let anonymous_request = Request {
         principal: &principal,

@@ -48,14 +48,14 @@ pub(super) struct Statement {
     pub(super) actions: MatchList<Pattern>,
     /// `None` in trust policies, which apply to their role.
     pub(super) resources: Option<MatchList<ArnPattern>>,
-    /// Bigrams (pairs of adjacent bytes) that occur in every resource ARN that the statement
-    /// matches. Used to skip the statement quickly for requests that cannot match.
+    /// Bigrams (pairs of adjacent bytes) that a resource ARN must contain to match this statement.
+    /// A request whose resource lacks one of them is ruled out without pattern matching.
     resource_bigrams: Bigrams,
     pub(super) conditions: Box<[Condition]>,
 }
 
 impl Statement {
-    /// Parses a statement. `position` is 1-based.
+    /// `position` is the statement's position in the policy, starting at 1.
     pub(super) fn parse(
         json: &Json,
         position: usize,

@@ -7,8 +7,8 @@ use tenfour_access::condition_keys::{
 };
 use tenfour_access::{Policy, Principal};
 
-/// Condition keys that AWS lists for actions that tenfour supports, but that belong to features
-/// that tenfour lacks.
+/// Condition keys for features that tenfour lacks. AWS documents these keys for actions that
+/// tenfour does support.
 const UNSUPPORTED_KEYS: [&str; 14] = [
     "aws:ResourceTag/team",
     "s3:AccessGrantsInstanceArn",

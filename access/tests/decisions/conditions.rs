@@ -2,8 +2,14 @@
 
 use crate::scenario::{Scenario, context, role_session_principal, user};
 
-/// A test case: the heading in AWS's documentation, the `Condition` element, the request's
-/// condition keys and values, and whether the condition is expected to hold. The headings are from
+/// A test case, with four fields:
+///
+/// 1. A label, usually the heading in AWS's documentation.
+/// 2. The `Condition` element.
+/// 3. The request's condition keys and values.
+/// 4. Whether the condition is expected to hold.
+///
+/// The headings are from
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>.
 type ConditionCase = (
     &'static str,

@@ -1,5 +1,5 @@
-//! Property tests of authorization over generated policies, principals and sessions. Identities
-//! come from a [`Directory`], as in a gateway.
+//! Property tests of authorization over generated policies, principals and sessions. As in a
+//! gateway, each caller's identity is resolved through a [`Directory`] of IAM users and roles.
 
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -17,14 +17,15 @@ const FEDERATED_USER_ARN: &str = "arn:aws:sts::000000000000:federated-user/guest
 const ROLE_SESSION_ARN: &str = "arn:aws:sts::000000000000:assumed-role/reader/job";
 const KMS_KEY_ID_CONDITION_KEY: &str = "s3:x-amz-server-side-encryption-aws-kms-key-id";
 
-/// A set of policies and one request. The user and the role have the same policies.
+/// A set of policies and one request. The test's user (`alice`) and role (`reader`) both get these
+/// policies.
 #[derive(Clone, Debug)]
 struct Case {
     identity_statements: Vec<Value>,
     boundary_statements: Vec<Value>,
     session_statements: Vec<Value>,
     bucket_statements: Vec<Value>,
-    /// Whether the principals in the bucket policy are bound to their unique ids.
+    /// Whether the bucket policy matches its principals by unique id instead of by ARN.
     binds_principal_ids: bool,
     user_owns_bucket: bool,
     action: &'static str,
@@ -232,9 +233,9 @@ fn condition() -> impl Strategy<Value = Value> {
     ];
     let string_condition = (select(operators), select(key_value_pairs))
         .prop_map(|(operator, (key, value))| json!({operator: {key: value}}));
-    // The caller's address must lie outside 10.0.0.0/8, the only network here that is narrow enough
-    // to make a policy non-public. Otherwise such a policy could allow an anonymous request even
-    // while public access is blocked.
+    // 10.0.0.0/8 is the only network here that is narrow enough to make a policy non-public. The
+    // caller's address must lie outside it. Otherwise such a policy could allow an anonymous
+    // request even while public access is blocked.
     let address_condition = (
         select(vec!["IpAddress", "NotIpAddress"]),
         select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]),
@@ -315,8 +316,8 @@ fn caller() -> impl Strategy<Value = Caller> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A federated user can have more rights than its issuer only if the bucket policy grants
-    /// access to the federated user's own ARN. The test removes such grants.
+    /// The test first removes the bucket policy's grants to the federated user's own ARN. Only such
+    /// a grant can give a federated user more rights than the user who created it.
     #[test]
     fn a_session_never_has_more_rights_than_its_user_or_role(case in case()) {
         prop_assert_eq!(case.allows(Caller::UserSession), case.allows(Caller::User));

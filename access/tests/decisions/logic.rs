@@ -7,8 +7,8 @@ const ALLOW_GET: &str = r#"{"Effect": "Allow", "Action": "s3:GetObject", "Resour
 const ALLOW_PUT: &str = r#"{"Effect": "Allow", "Action": "s3:PutObject", "Resource": "*"}"#;
 const DENY_ALL: &str = r#"{"Effect": "Deny", "Action": "s3:*", "Resource": "*"}"#;
 
-/// Builds a bucket policy statement. `principal` is a whole `Principal` or `NotPrincipal` element,
-/// including its name.
+/// Builds a bucket policy statement. `principal` is a whole JSON field, such as `"Principal": "*"`
+/// or `"NotPrincipal": {...}`.
 fn bucket_statement(effect: &str, principal: &str) -> String {
     format!(
         r#"{{"Effect": "{effect}", {principal}, "Action": "s3:GetObject", "Resource": "arn:aws:s3:::data/*"}}"#
@@ -76,9 +76,9 @@ fn explicit_deny_always_wins() {
 }
 
 /// From AWS's page on policy evaluation logic: permissions are the intersection of the identity
-/// policies, the boundary and the session policies. If there are several session policies, it is
-/// enough that one of them allows the request. Amazon Cognito relies on this: it gives guests two
-/// session policies, one of which allows nothing but sending metrics.
+/// policies, the permissions boundary and the session policies. If there are several session
+/// policies, only one of them needs to allow the request. Amazon Cognito relies on this rule: it
+/// gives guests two session policies, and one of them only allows sending metrics.
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
     let no_policies = Scenario::default();
@@ -537,8 +537,8 @@ fn public_status_matches_s3() {
     );
 }
 
-/// From AWS's page on Block Public Access: with `RestrictPublicBuckets`, the account's own users
-/// keep the access that a public policy grants, and a non-public policy stays in effect.
+/// From AWS's page on Block Public Access. With `RestrictPublicBuckets`, a public policy still
+/// grants access to the account's own users. A non-public policy is not affected.
 #[test]
 fn restrict_public_buckets_denies_anonymous_access_under_a_public_policy() {
     let public_statement = bucket_allow_statement(r#""*""#);

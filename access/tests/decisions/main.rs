@@ -1,6 +1,6 @@
-//! Tests of policies and authorization decisions. Some are tables of cases from AWS's
-//! documentation. Others compare arbitrary policies and requests against a naive reference
-//! evaluator.
+//! Tests of policies and authorization decisions. Some tests are tables of cases from AWS's
+//! documentation. Others generate policies and requests, and compare the decisions with those of a
+//! naive reference evaluator.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod condition_keys;

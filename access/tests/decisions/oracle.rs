@@ -166,7 +166,7 @@ impl TestRequest {
     }
 }
 
-/// The policies that apply to one request.
+/// The statements of each policy that applies to one request. An empty list means no policy.
 #[derive(Clone, Debug)]
 struct ReferencePolicies {
     identity: Vec<Value>,

@@ -1,5 +1,5 @@
-//! Tests that a policy's principals are bound to their unique ids when the policy is stored, and
-//! that statements without effect are reported.
+//! Tests that the principals named in a policy are resolved (bound) to their unique ids when the
+//! policy is stored. Also tests that statements without effect are reported.
 
 use crate::scenario::document;
 use std::collections::BTreeMap;
@@ -10,8 +10,8 @@ use tenfour_access::{
 
 const IAM_ARN_PREFIX: &str = "arn:aws:iam::000000000000";
 
-/// Builds a directory with one user, who has the given name, path and unique id, and the role
-/// `Reader`. The role's unique id is derived from `id` too.
+/// Builds an IAM directory with one user and the role `Reader`. `name`, `path` and `id` describe
+/// the user. The role's unique id is derived from `id`.
 fn directory_with_user(name: &str, path: &str, id: &str) -> Directory {
     let entity = |name: &str, path: &str, id: &str| {
         format!(r#"{{"entity": {{"name": "{name}", "path": "{path}", "id": "{id}"}}}}"#)

@@ -34,7 +34,7 @@ pub(super) fn detect_service(parameters: &Parameters) -> Result<Service, ApiErro
 /// An API call whose signature, if it has one, has been verified.
 #[derive(Clone)]
 pub struct Call {
-    /// The operation name, such as `CreateUser`.
+    /// For example `CreateUser`.
     pub action: String,
     pub parameters: Parameters,
     /// The signer, or `None` for an unsigned call.

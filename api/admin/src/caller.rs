@@ -8,13 +8,16 @@ use tenfour_access::{
 };
 use tenfour_ops::requester::Verdict;
 
-/// Condition key that lists transitive session tags. It has two uses. In `Session::context`, it
-/// lists the tags that chained sessions inherit. In the condition keys of an STS call, it lists the
-/// tags that the call marks as transitive in the new session.
+/// The condition key that lists transitive session tags. A transitive tag is inherited when a
+/// session assumes another role. The key has two uses:
+///
+/// - In `Session::context`, it lists the session's existing transitive tags.
+/// - In the condition keys of an STS call, it lists the tags that the call makes transitive in the
+///   new session.
 pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 
 /// Returns the call's global condition keys, plus the principal's tags. If the call was signed with
-/// temporary credentials, also includes their session's condition keys.
+/// temporary credentials, the result also includes the condition keys of that session.
 pub fn condition_keys(call: &Call, directory: &Directory, principal: &Principal) -> Context {
     let mut context = call.condition_keys.clone();
     let session_keys = call.session.iter().flat_map(|session| &session.context);
@@ -40,8 +43,9 @@ pub fn add_resource_tags(context: &mut Context, tags: &BTreeMap<String, String>)
     }
 }
 
-/// Evaluates only the caller's identity policies, permissions boundary and session policies, and no
-/// resource policy. Root is allowed implicitly; other principals need an explicit allow.
+/// Evaluates the caller's identity policies, permissions boundary and session policies. Resource
+/// policies are not considered. Root is allowed implicitly; other principals need an explicit
+/// allow.
 pub fn evaluate_identity_policies(
     identity: &Identity,
     action: &str,

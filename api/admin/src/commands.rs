@@ -1,15 +1,15 @@
 //! The interface between the admin API and the CLI commands that a gateway runs for an operator
 //! (`tenfour status`, `tenfour top` and `tenfour admin`).
 //!
-//! The `cli` crate implements the commands, and passes them to the gateway as [`Commands`]. This
-//! crate authenticates, authorizes and audits each call, and sends the command's [`Event`]s to the
-//! client.
+//! The `cli` crate implements the commands, and passes them to the gateway through the [`Commands`]
+//! trait. This crate authenticates, authorizes and audits each call, and sends the command's
+//! [`Event`]s to the client.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::pin::Pin;
 
-/// The path below which each command is served, as in `/-/admin/v1/commands/admin/node/drain`.
+/// The URL path prefix of all commands, as in `/-/admin/v1/commands/admin/node/drain`.
 pub const PATH_PREFIX: &str = "/-/admin/v1/commands/";
 /// A client lists this media type in its `Accept` header to receive all of a command's events
 /// instead of only the result. Each event is one line of JSON. Empty lines keep the connection

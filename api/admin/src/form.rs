@@ -25,7 +25,7 @@ pub struct Form {
     pub bytes: Bytes,
     /// Parameters from the query string and the body.
     pub parameters: Parameters,
-    /// Holds the body's memory reservation until the form is dropped.
+    /// Keeps the body's memory reserved until this value is dropped.
     _body_state: Option<Arc<BodyState>>,
 }
 

@@ -93,10 +93,13 @@ impl ApiHandler {
 
     /// Whether a request is an IAM, STS or admin API call rather than an S3 request.
     ///
-    /// An S3 request cannot be mistaken for an API call: S3 does not use URL-encoded form posts,
-    /// ListBuckets has no `Action` parameter, and the `-` in `/-/admin/` is not a valid bucket
-    /// name. A virtual-hosted request is never an admin API call, because its path is an object
-    /// key.
+    /// An S3 request cannot be mistaken for an API call:
+    ///
+    /// - S3 does not use URL-encoded form posts.
+    /// - ListBuckets has no `Action` parameter.
+    /// - The `-` in `/-/admin/` is not a valid bucket name.
+    /// - The path of a virtual-hosted request is an object key, so such a request is never treated
+    ///   as an admin API call.
     pub fn is_api_call(parts: &Parts, rules: &RequestRules) -> bool {
         if parts.uri.path().starts_with(admin::ADMIN_PATH_PREFIX) {
             return !host::is_virtual_hosted(&parts.headers, rules);
@@ -114,8 +117,8 @@ impl ApiHandler {
         let has_query_parameter =
             |name| Query::parse(parts.uri.query()).is_some_and(|query| query.has(name));
         // An S3 POST to a virtual-hosted bucket also has the path `/`, but its query names a
-        // subresource, such as `delete`. The query of a form-encoded API call has at most `X-Amz-`
-        // signature parameters.
+        // subresource, such as `delete`. The query of a form-encoded API call contains no
+        // parameters other than `X-Amz-` signature parameters.
         let has_only_signature_parameters = || {
             let query = Query::parse(parts.uri.query());
             query.is_some_and(|query| query.pairs().all(|(name, _)| name.starts_with("X-Amz-")))

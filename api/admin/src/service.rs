@@ -18,7 +18,6 @@ impl Service {
         }
     }
 
-    /// XML namespace of the service's responses.
     pub fn namespace(self) -> &'static str {
         match self {
             Self::Iam => "https://iam.amazonaws.com/doc/2010-05-08/",

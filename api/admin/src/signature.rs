@@ -1,6 +1,6 @@
-//! Verifies Signature Version 4 for IAM, STS and admin calls, because the s3s library verifies only
-//! S3 requests. The signature is in the `Authorization` header or in the query. It covers the
-//! method, path, query, signed headers and body.
+//! Verifies Signature Version 4 for IAM, STS and admin calls. The s3s library, which implements the
+//! S3 protocol, verifies only S3 requests. The signature is in the `Authorization` header or in the
+//! query. It covers the method, path, query, signed headers and body.
 //!
 //! The credential scope may name any region, because IAM clients sign for us-east-1 regardless of
 //! the cluster's region.
@@ -42,7 +42,8 @@ struct SignatureParams {
     expires_in: Option<Duration>,
 }
 
-/// Verifies the signature and returns its signer, or `None` for an unsigned call.
+/// Verifies the signature, and returns the credentials that made it. Returns `None` for an unsigned
+/// call.
 pub async fn verify_signature(
     parts: &Parts,
     body: &[u8],

@@ -3,7 +3,7 @@
 
 use crate::attributes::{LEGAL_HOLD_HEADER, LOCK_MODE_HEADER, RETAIN_UNTIL_HEADER, TAGGING_HEADER};
 
-/// The actions that an operation requires. All of them must be allowed.
+/// The IAM actions that an S3 operation requires. The requester needs permission for all of them.
 pub type Actions = &'static [&'static str];
 
 /// Allows writing objects, including copies and multipart uploads.
@@ -112,8 +112,8 @@ fn for_bucket_operation(operation: &str) -> Option<Actions> {
     })
 }
 
-/// Returns the actions of bucket configuration operations, whose action names differ from the
-/// operation names.
+/// Returns the actions for bucket configuration operations such as lifecycle and encryption. Unlike
+/// the operation names, these action names do not contain "Bucket".
 fn for_configuration_operation(operation: &str) -> Option<Actions> {
     Some(match operation {
         "GetBucketLifecycleConfiguration" => &["s3:GetLifecycleConfiguration"],
@@ -156,8 +156,8 @@ fn for_configuration_operation(operation: &str) -> Option<Actions> {
     })
 }
 
-/// Whether the operation is authorized only after its request body or copy source has been read,
-/// because policy conditions may depend on their contents.
+/// Whether authorization must wait until the request body or the copy source has been read, because
+/// policy conditions may depend on that data.
 pub fn is_authorized_after_body(operation: &str) -> bool {
     matches!(
         operation,
@@ -170,8 +170,8 @@ pub fn is_authorized_after_body(operation: &str) -> bool {
     )
 }
 
-/// Returns the extra actions that a PUT's headers require. `get_header` returns the value of a
-/// header, given its lower-case name.
+/// Returns the extra actions required by a PUT whose headers set tags, an object lock or an ACL.
+/// `get_header` looks up a header by its lower-case name.
 pub fn for_put_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) -> Vec<&'static str> {
     let has_any_header = |names: &[&str]| names.iter().any(|name| get_header(name).is_some());
     // These two canned ACLs grant no additional access.
@@ -200,8 +200,8 @@ pub fn for_put_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) ->
     .collect()
 }
 
-/// Whether authorizing `action` can depend on the existing object's tags (`s3:ExistingObjectTag`)
-/// or ACL.
+/// Whether the authorization of `action` can depend on the existing object's ACL or tags
+/// (`s3:ExistingObjectTag`).
 pub fn may_depend_on_existing_object(action: &str) -> bool {
     let is_action_in_family = |prefix: &str, suffixes: &[&str]| {
         action.strip_prefix(prefix).is_some_and(|suffix| {

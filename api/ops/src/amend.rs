@@ -9,12 +9,13 @@ use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexSucce
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
 /// Maximum number of attempts to change the attributes. A failed attempt is retried only if the
-/// authorization depends on the object's tags or ACL, for example because a policy changed
-/// meanwhile. The retry reads the object first.
+/// authorization depends on the object's tags or ACL. A policy change can create this dependency
+/// while an attempt is running. Each retry reads the object first.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Applies `change` to the object version `version`, or to the current version if it is `None`.
-/// Returns the id of the changed version, unless versioning has never been enabled on the bucket.
+/// Applies `change` to the given object version, or to the current version if `version` is `None`.
+/// Returns the id of the changed version, or `None` if versioning has never been enabled on the
+/// bucket.
 pub async fn change_attributes(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -44,7 +45,8 @@ pub async fn change_attributes(
     }
 }
 
-/// Determines which error to return for an absent object.
+/// Chooses the error for an object that was absent when the request was authorized. Looks the
+/// object up again, to distinguish a missing key from a missing version or a delete marker.
 async fn not_found_error(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -79,8 +81,8 @@ async fn commit_attribute_change(
     version: Option<VersionRef>,
     change: &AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
-    // Whether the bucket's versioning was enabled or suspended when the command was last built and
-    // authorized.
+    // Set by `build_command`, which may run more than once: whether versioning is enabled or
+    // suspended on the bucket.
     let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);

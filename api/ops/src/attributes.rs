@@ -1,6 +1,7 @@
 //! The attributes of an object version: tags, retention, legal hold, storage class, ACL and
-//! encryption parameters. While a write is in progress, the gateway carries them in the object's
-//! header list. `split_attributes` separates them from the other headers when the object is stored.
+//! encryption parameters. While a write is in progress, the gateway carries the attributes in the
+//! object's header list. `split_attributes` separates them from the other headers when the object
+//! is stored.
 
 use crate::dates::{iso_date, parse_iso_date};
 use crate::rejection::Rejection;
@@ -24,11 +25,11 @@ const TAGGING_COUNT_HEADER: &str = "x-amz-tagging-count";
 /// Internal header with the object's owner and ACL. Clients cannot set it, because it is not in the
 /// list of request headers that are stored with an object.
 const ACL_HEADER: &str = "x-amz-access-control-policy";
-/// Internal header with the encryption parameters and wrapped key. Clients cannot send it.
+/// Internal header with the encryption parameters and the wrapped data key. Clients cannot set it.
 const ENCRYPTION_HEADER: &str = "x-tenfour-encryption";
-/// Internal header with the SSE-KMS key name exactly as the client specified it. The authorization
-/// of each part of a multipart upload uses this name. The header is not stored with the object, and
-/// clients cannot send it.
+/// Internal header with the SSE-KMS key name exactly as the client specified it. Each part of a
+/// multipart upload is authorized against this name. Clients cannot set the header, and it is not
+/// stored with the object.
 const KMS_KEY_NAME_HEADER: &str = "x-tenfour-encryption-key-name";
 const ATTRIBUTE_HEADERS: [&str; 5] = [
     TAGGING_HEADER,
@@ -60,7 +61,7 @@ pub const BUCKET_TAGS_MAX: usize = 50;
 const TAG_NAME_CHARS_MAX: usize = 128;
 const TAG_VALUE_CHARS_MAX: usize = 256;
 
-/// Whether the lower-case header `name` is one through which clients set an attribute.
+/// Whether clients use this header to set an attribute. `name` must be in lower case.
 pub fn is_attribute_header(name: &str) -> bool {
     ATTRIBUTE_HEADERS.contains(&name)
 }
@@ -139,8 +140,8 @@ pub fn kms_key_name(headers: &Headers) -> Option<&str> {
 }
 
 /// Rejects attribute and encryption headers if the cluster's feature level is below
-/// `OBJECT_VERSIONING_LEVEL`. At that level, processes of older releases may still run, and would
-/// store the attributes as ordinary headers.
+/// `OBJECT_VERSIONING_LEVEL`. Below that level, processes of older releases may still run, and
+/// would store the attributes as ordinary headers.
 pub fn check_feature_level(headers: &Headers, feature_level: Level) -> Result<(), LevelTooLow> {
     let has_attributes = || split_attributes(headers.clone()).1 != Attributes::default();
     let needs_feature_level = |name: &str| is_attribute_header(name) || name == ENCRYPTION_HEADER;
@@ -313,12 +314,11 @@ pub fn parse_retention_mode(name: &str) -> Result<RetentionMode, Rejection> {
     }
 }
 
-/// Formats a legal hold status.
+/// Returns the value of `LEGAL_HOLD_HEADER`.
 pub fn legal_hold_status(is_held: bool) -> &'static str {
     if is_held { "ON" } else { "OFF" }
 }
 
-/// Parses a legal hold status.
 pub fn parse_legal_hold(status: &str) -> Result<bool, Rejection> {
     match status {
         "ON" => Ok(true),

@@ -1,8 +1,9 @@
-//! Batched reads, shared by the native protocol's `GetMany` and HTTP's `?bundle`.
+//! Reads many objects in one request. Used by `GetMany` in the native RDMA protocol, and by the
+//! `?bundle` extension of the S3 API.
 //!
 //! The object keys are looked up together. Each key is then authorized separately, against a
-//! cluster configuration that is at least as new as the one in effect at the lookup. Every key gets
-//! the result that a single GET would get.
+//! cluster configuration no older than the lookup. Every key gets the result that a single GET
+//! would get.
 
 use crate::encryption::{ReadScope, unlock};
 use crate::reading::{self, must_hide_absence};
@@ -16,11 +17,11 @@ use tenfour_metadata_client::api::Config;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Attributes, ObjectKey};
 
-/// Maximum number of objects that a batch opens concurrently, among those that need their own
-/// metadata lookup or a call to a key service.
+/// Maximum number of objects that a batch opens concurrently. Applies only to objects that need
+/// their own metadata lookup or a call to the key management service.
 const CONCURRENT_OPENS_MAX: usize = 32;
-/// A batch fetches the data of several objects together, and then sends them. Such a group of
-/// objects is a window. This is its approximate maximum size.
+/// Approximate maximum size of a window: a run of objects whose data is fetched together and then
+/// sent.
 const WINDOW_BYTES_MAX: u64 = 16 << 20;
 
 /// One read of a batch.
@@ -32,7 +33,7 @@ pub struct BatchRead {
 }
 
 impl BatchRead {
-    /// Authorizes the read. `attributes` are the object's, or `None` if it does not exist.
+    /// Authorizes the read. `attributes` is `None` if the object does not exist.
     pub fn authorize(
         &self,
         config: &Config,
@@ -52,8 +53,9 @@ impl BatchRead {
 /// The opened object, or the reason why the read failed.
 pub type OpenResult = Result<OpenObject, Rejection>;
 
-/// Authorizes and opens the reads, which must all have the same requester and bucket. Returns one
-/// result per item. An `Err` item, such as an invalid key, is passed through unchanged.
+/// Authorizes the reads and opens their objects. All reads must have the same requester and bucket.
+/// Returns one result per element of `items`. An `Err` element, such as an invalid key, is passed
+/// through unchanged.
 pub async fn open_many(
     backend: &dyn Backend,
     items: &[Result<BatchRead, Rejection>],
@@ -132,8 +134,8 @@ fn authorize_lookup_result(
         // authorization.
         Err(ReadError::Access(_) | ReadError::Metadata(_)) => return Some(result),
         // Other errors, such as an invalid range, may reveal the object's size, so they need
-        // authorization. They lack the object attributes that policies may depend on, so the key
-        // must be looked up separately.
+        // authorization. Policies may depend on the object's attributes, which these errors do not
+        // carry. The key must therefore be looked up separately.
         Err(_) => return None,
     };
     let decision = read.authorize(config, attributes);
@@ -164,17 +166,17 @@ async fn open_and_unlock(
     Ok(object)
 }
 
-/// Takes the next objects, up to a total size of `WINDOW_BYTES_MAX` but at least one object, and
-/// prefetches the start of their data. An object whose prefetch fails is replaced by the error.
-/// Returns an empty list when no objects remain.
+/// Takes the next objects, up to a total of `WINDOW_BYTES_MAX`, and prefetches the start of their
+/// data. Takes at least one object, unless none remain. An object whose prefetch fails is replaced
+/// by the error.
 pub async fn next_window(
     backend: &dyn Backend,
     objects: &mut std::vec::IntoIter<OpenResult>,
 ) -> Vec<OpenResult> {
     let mut window_bytes = 0;
     let fitting_objects = objects.as_slice().iter().take_while(|result| {
-        // Allow for one extra CRC block per object, because nodes send whole blocks even if the
-        // range is unaligned.
+        // Allow for one extra CRC block per object, because storage nodes send whole blocks even if
+        // the range is unaligned.
         window_bytes += result.as_ref().map_or(0, |object| {
             object.range.1 - object.range.0 + CRC_BLOCK_BYTES as u64
         });

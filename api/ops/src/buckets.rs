@@ -15,12 +15,12 @@ use tenfour_metadata_client::api::{
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, BucketName, ObjectKey, Versioning};
 
-/// Maximum number of uploads to abort concurrently. Concurrency helps because the metadata service
-/// batches commands that arrive together.
+/// Maximum number of multipart uploads to abort concurrently. Concurrency helps because the
+/// metadata service batches commands that arrive together.
 const CONCURRENT_ABORTS_MAX: usize = 64;
 
-/// Returns the user that owns the buckets that `identity` creates: the user in `Identity::owner`,
-/// or root if that field is `None`, as it is for roles and IAM users.
+/// Returns the user who owns any bucket created by `identity`. This is `Identity::owner`, or root
+/// if that field is `None` (as for roles and IAM users).
 pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User, AccessError> {
     let owner_user = identity
         .owner
@@ -32,8 +32,8 @@ pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User,
         .ok_or(AccessError::Denied)
 }
 
-/// Returns the user that owns the requester's buckets (see `bucket_owner`), and that user's
-/// buckets, sorted by name. If that user is root, returns all buckets.
+/// Returns the requester's `bucket_owner` and that owner's buckets, sorted by name. If the owner is
+/// root, returns all buckets.
 pub async fn list(
     backend: &dyn Backend,
     requester: &Requester,
@@ -109,7 +109,7 @@ pub async fn find(
     Ok(access_request.check(&*backend.refresh_config().await?)?)
 }
 
-/// Returns the bucket's latest settings.
+/// Authorizes the request against the latest configuration, and returns its bucket's settings.
 pub async fn authorized_settings(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -146,7 +146,8 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
         state,
         ..
     } = find(backend, access_request).await?;
-    // A bucket with an import in progress is not empty: some objects may not have been copied yet.
+    // A bucket that is being imported from another store counts as not empty: some of its objects
+    // may not have been copied yet.
     if backend
         .config()
         .bucket_settings(bucket_id)

@@ -1,8 +1,8 @@
 //! S3's five kinds of object checksum, and multipart ETags.
 //!
-//! Whatever the source of the data, checksums are computed while the data is still in the CPU
-//! cache. Each checksum costs one pass over the data, so only those that were requested or must be
-//! stored are computed.
+//! Checksums are computed while the data is still in the CPU cache, regardless of how the data
+//! arrived. Each checksum costs one pass over the data, so a checksum is computed only if it was
+//! requested or must be stored.
 
 use crate::transfer::ComputedDigests;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};

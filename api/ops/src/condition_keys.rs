@@ -148,9 +148,9 @@ pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionKeyValue> 
     vec![(key.to_owned(), value)]
 }
 
-/// Returns `s3:ObjectCreationOperation`, which is `false` for the multipart operations that cannot
-/// carry a precondition. A policy that requires conditional writes uses this key to exempt those
-/// operations.
+/// Returns `s3:ObjectCreationOperation`. It is `true` for operations that create an object. It is
+/// `false` for the multipart operations that cannot carry a precondition, so that a policy that
+/// requires conditional writes can exempt them.
 pub fn from_operation(operation: &str) -> Vec<ConditionKeyValue> {
     let creates_object = match operation {
         "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,

@@ -7,8 +7,8 @@ use tenfour_types::{ETag, Manifest};
 pub enum ETagMatch {
     /// `*`
     Any,
-    /// Matches any of these ETags. Header values that are not in this store's ETag format can never
-    /// match, and are left out.
+    /// Matches any of these ETags. ETags that `parse_etag` rejects can never match, and are left
+    /// out.
     OneOf(Vec<ETag>),
 }
 
@@ -55,14 +55,14 @@ pub struct Conditions {
     pub unmodified_since_s: Option<i64>,
 }
 
-/// The value of an `If-Range` header. If it does not match, the whole object is returned instead of
-/// the range.
+/// The value of an `If-Range` header. If it does not match the object, the whole object is returned
+/// instead of the requested range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IfRange {
     ETag(ETag),
     /// The exact modification time, in seconds since the Unix epoch.
     Date(i64),
-    /// A value that can match no object, such as an ETag that is not in this store's format.
+    /// A value that can match no object, such as a malformed ETag.
     Never,
 }
 

@@ -6,9 +6,9 @@
 //! written, so the copy's ETag and checksums are always recomputed.
 //!
 //! A copy is the only request that holds memory in one pipeline while it waits for memory in the
-//! other. Two measures keep that from causing a deadlock. First, the number of concurrent copies is
-//! limited to what fits in the pipelines' memory. Second, the source's first stripe is copied to
-//! the heap, which frees its GET buffers, before the PUT pipeline allocates memory.
+//! other. Two measures prevent a deadlock. First, the number of concurrent copies is limited to
+//! what fits in the pipelines' memory. Second, the source's first stripe is moved to the heap
+//! before the PUT pipeline allocates memory. That frees the stripe's GET buffers.
 
 use crate::checksum::Hashers;
 use crate::condition_keys;
@@ -41,7 +41,7 @@ const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The source of a copy.
 #[derive(Clone)]
 pub struct CopySourceSpec {
-    /// The request to authorize for reading the source: the requester and the source bucket.
+    /// Authorizes the read of the source. Names the requester and the source bucket.
     pub read_access_request: AccessRequest,
     pub key: ObjectKey,
     /// `None` for the current version.
@@ -114,8 +114,9 @@ impl CopyLimiter {
             .ok_or(OpError::Write(WriteError::Overloaded))
     }
 
-    /// Runs a copy. `make_target` derives the destination from the source's manifest and
-    /// attributes. Returns the result of the write, and the source's version id if it has one.
+    /// Waits for a permit, and then copies the object. `make_target` derives the destination from
+    /// the source's manifest and attributes. Returns the result of the write, and the source's
+    /// version id if it has one.
     pub async fn run<F>(
         &self,
         backend: &dyn Backend,
@@ -225,8 +226,8 @@ impl RelaySource {
         }
     }
 
-    /// Returns the underlying cause of the write error `error`: the read error if reading the copy
-    /// source failed, and otherwise `error` itself.
+    /// Returns the cause of a failed copy: the read error if reading the source failed, and
+    /// otherwise the write error.
     pub fn root_cause(self, error: WriteError) -> OpError {
         self.read_error.map_or(error.into(), OpError::Read)
     }

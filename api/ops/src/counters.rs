@@ -32,27 +32,28 @@ pub struct Counters {
     pub receive: StageTimings,
     /// Time spent on erasure coding and checksum computation.
     pub encode: StageTimings,
-    /// Time spent on MD5 hashing, mostly on dedicated threads. One hashing step advances the MD5 of
-    /// several request bodies (streams) in parallel, and counts as one execution of the stage.
+    /// Time spent on MD5 hashing, mostly on dedicated threads. One execution of this stage hashes
+    /// one chunk from each of several request bodies in parallel.
     pub hash: StageTimings,
     /// Bytes processed by the `hash` stage.
     pub hash_bytes: AtomicU64,
-    /// Sum, over all steps of the `hash` stage, of the bytes that the step hashed per stream.
-    /// `hash_bytes` divided by this value is the average number of streams hashed in parallel.
+    /// Each execution of the `hash` stage adds the number of bytes that it hashed per request body.
+    /// `hash_bytes` divided by this value is the average number of bodies hashed in parallel.
     pub hash_step_bytes: AtomicU64,
-    /// Time from the end of encoding until all 14 shards are durable and the MD5 is computed. For a
-    /// small object that is packed into a shared stripe, the time until the object is durable,
-    /// including any wait for the previous shared stripe to be written.
+    /// Time from the end of encoding until all 14 shards are durable and the MD5 is computed.
+    ///
+    /// Small objects are packed together into a shared stripe. For such an object, this is the time
+    /// until the object is durable, including any wait for the previous shared stripe.
     pub fanout: StageTimings,
     /// Time spent writing stripes that are shared by small objects.
     pub pack: StageTimings,
     /// Time spent on commits to the metadata service.
     pub commit: StageTimings,
-    /// Time spent reading manifests.
+    /// Time spent reading object manifests from the metadata service.
     pub lookup: StageTimings,
     /// Manifest reads that reused the result of an identical concurrent lookup.
     pub shared_lookups: AtomicU64,
-    /// Time spent fetching and verifying a stripe's data, after the manifest lookup.
+    /// Time spent fetching a stripe's data from the storage nodes and verifying it.
     pub gather: StageTimings,
     /// Objects and parts stored.
     pub puts: AtomicU64,
@@ -68,7 +69,7 @@ pub struct Counters {
     pub shared_stripes: AtomicU64,
     /// Objects stored in shared stripes.
     pub packed_objects: AtomicU64,
-    /// Small objects that were moved from their shared stripes into new ones.
+    /// Small objects that were moved from one shared stripe to a new one.
     pub repacked_objects: AtomicU64,
     /// Shards written to a second disk because the first was slow.
     pub write_hedges: AtomicU64,
@@ -81,7 +82,8 @@ pub struct Counters {
     pub reconstructions: AtomicU64,
     /// Shards that were missing, damaged or did not match their digest.
     pub bad_shards: AtomicU64,
-    /// Direct reads: reads in which nodes were asked to write the data into the client's memory.
+    /// Direct reads: reads in which storage nodes were asked to write the data into the client's
+    /// memory.
     pub direct_reads: AtomicU64,
     /// Bytes that nodes wrote directly into clients' memory.
     pub direct_bytes: AtomicU64,
@@ -89,7 +91,7 @@ pub struct Counters {
     pub direct_fallback_bytes: AtomicU64,
     /// Chunks of direct reads that a node failed to deliver, or did not deliver in time.
     pub direct_failures: AtomicU64,
-    /// Reads served from the cache.
+    /// Reads served from the gateway's read cache.
     pub cache_hits: AtomicU64,
     /// Bytes served from the cache.
     pub cache_hit_bytes: AtomicU64,
@@ -117,7 +119,7 @@ pub struct Counters {
     pub events_failed: AtomicU64,
     /// Shards and bytes by transport.
     pub traffic: TrafficByTransport,
-    /// Counters for HTTP requests whose headers carry an RDMA token.
+    /// Counters for HTTP requests that ask for their body to be transferred by RDMA.
     pub rdma_tokens: Arc<RdmaTokenCounters>,
     pub object_handles: Arc<HandleCounters>,
     /// Versions and uploads examined by lifecycle scans.
@@ -126,7 +128,7 @@ pub struct Counters {
     pub lifecycle_objects: AtomicU64,
     /// Noncurrent versions that lifecycle rules expired.
     pub lifecycle_versions: AtomicU64,
-    /// Delete markers removed because their key had no other versions.
+    /// Delete markers that lifecycle rules removed because their key had no other versions.
     pub lifecycle_markers: AtomicU64,
     /// Incomplete uploads aborted by lifecycle rules.
     pub lifecycle_uploads: AtomicU64,
@@ -221,7 +223,8 @@ impl Counters {
     }
 }
 
-/// Counters for HTTP requests that ask for their body to be transferred by RDMA.
+/// Counters for HTTP requests that carry an RDMA token: a header that describes client memory, so
+/// that the body can be transferred by RDMA.
 #[derive(Debug, Default)]
 pub struct RdmaTokenCounters {
     /// Objects and parts received by RDMA.
@@ -232,7 +235,6 @@ pub struct RdmaTokenCounters {
     pub bytes: AtomicU64,
     /// Requests that were not served by RDMA: they got a 501, or fell back to an HTTP body.
     pub declined_requests: AtomicU64,
-    /// Transfers that failed.
     pub failed: AtomicU64,
 }
 
@@ -257,7 +259,7 @@ impl StageTimings {
         result
     }
 
-    /// Wraps a future so that it is timed.
+    /// Wraps `future` so that its completion is recorded as one execution of this stage.
     pub fn measure<F: Future>(&self, work: F) -> TimedFuture<'_, F> {
         TimedFuture {
             stage: self,

@@ -19,8 +19,8 @@ const CONCURRENT_DELETES_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deletion {
     pub key: ObjectKey,
-    /// The version to delete permanently. If `None`, deletes the current object. In a versioned
-    /// bucket, that only adds a delete marker and keeps all versions.
+    /// The version to delete permanently. If `None`, deletes the current object; in a versioned
+    /// bucket, this adds a delete marker and keeps all versions.
     pub version: Option<VersionRef>,
     pub conditions: DeleteConditions,
     /// Whether to bypass governance-mode retention.
@@ -58,8 +58,8 @@ impl Deletion {
         };
         let notification = bucket.notification(event_kind, &key, deleted_at_ms);
         // Prefer the simpler `DeleteObject` command, because every cluster feature level supports
-        // it. It can express only a deletion in an unversioned bucket that raises no event and has
-        // no condition other than `conditions.object`.
+        // it. That command requires an unversioned bucket, no event notification, and no condition
+        // other than `conditions.object`.
         if notification.is_none()
             && !bucket.is_versioned()
             && has_only_object_precondition
@@ -121,8 +121,8 @@ pub async fn delete_one(
         bypass_governance,
         ..deletion.clone()
     };
-    // Whether the bucket's versioning was enabled or suspended when the command was last built and
-    // authorized.
+    // Set by `build_command`, which may run more than once: whether versioning is enabled or
+    // suspended on the bucket.
     let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);

@@ -2,10 +2,10 @@
 //! direct read, storage nodes write an object's bytes into the client's memory
 //! ([`tenfour_types::direct`]).
 //!
-//! The data path knows which node holds each chunk, and tells the nodes to send the chunks. The
-//! front end obtains a destination in the client's memory for each chunk, and itself sends any
-//! chunks that no node has delivered. The two sides interact through
-//! [`DirectStripe`](crate::transfer::DirectStripe).
+//! The requested range is split into chunks. The data path knows which node holds each chunk, and
+//! tells the nodes to send them. The front end obtains a destination in the client's memory for
+//! each chunk. If no node delivers a chunk, the front end sends it instead. The two sides interact
+//! through [`DirectStripe`](crate::transfer::DirectStripe).
 
 use tenfour_rdma::Provider;
 use tenfour_types::direct::DirectReadSupport;
@@ -47,7 +47,7 @@ impl Default for DirectReadSettings {
     }
 }
 
-/// How nodes reach a client in a direct read.
+/// How storage nodes reach a client in a direct read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientRoute {
     /// The client connects to each node's listener for this transport.

@@ -14,8 +14,8 @@ use thiserror::Error;
 const SOURCE_IP_KEY: &str = "aws:SourceIp";
 /// Condition keys that only the gateway may set.
 const RESERVED_KEYS: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
-/// Maximum number of action names that `intern_action` leaks. Only a few hundred real actions
-/// exist.
+/// Maximum number of action names that `intern_action` keeps. Their memory is never freed. Only a
+/// few hundred real actions exist.
 const INTERNED_ACTIONS_MAX: usize = 2000;
 /// Maximum length of an action name, in bytes.
 const ACTION_BYTES_MAX: usize = 128;
@@ -23,7 +23,7 @@ const ACTION_BYTES_MAX: usize = 128;
 /// The request to simulate.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ExplainQuery {
-    /// The user's name, or an access key.
+    /// A user name or an access key id.
     pub user: String,
     /// The IAM action, such as `s3:GetObject`.
     pub action: String,
@@ -186,8 +186,8 @@ fn explain_non_s3_action(
     })
 }
 
-/// Returns the record of an enabled access key. `name` is either an access key id, or the name of a
-/// user, whose first enabled key is then returned.
+/// Returns the record of an enabled access key. `name` is an access key id or a user name. For a
+/// user name, returns that user's first enabled key.
 fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainError> {
     let is_enabled = |user: &&User| user.enabled;
     if let Some(user) = config.users.get(name) {

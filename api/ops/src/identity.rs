@@ -1,10 +1,10 @@
-//! The metadata that an object version keeps when it is copied from another store: its version id,
-//! modification time, ETag and checksums. Together, these are the version's identity.
+//! A version's identity: the version id, modification time, ETag and checksums that it keeps when
+//! it is copied from another store.
 //!
-//! Like the other [attributes](crate::attributes), the identity is passed in the headers of a PUT
-//! or a multipart upload. A write with an identity is committed with
-//! [`IndexCommand::InsertCopiedVersion`]. If the key already has a version with that id, the write fails
-//! with `PreconditionFailed` and changes nothing.
+//! Like the [attributes](crate::attributes), the identity is passed in the headers of a PUT or a
+//! multipart upload. A write with an identity is committed with
+//! [`IndexCommand::InsertCopiedVersion`]. If the key already has a version with the same id, the
+//! write fails with `PreconditionFailed` and changes nothing.
 
 use crate::transfer::{Authorize, AuthorizedBucket};
 use crate::{Backend, OpError, stored_acls};
@@ -24,9 +24,10 @@ pub struct VersionIdentity {
     pub id: VersionId,
     /// `Last-Modified`, in milliseconds since the Unix epoch.
     pub modified_ms: u64,
-    /// When the version became noncurrent; 0 if it is current, or if that is unknown.
+    /// When the version became noncurrent, in milliseconds since the Unix epoch. 0 if the version
+    /// is current or the time is unknown.
     pub replaced_ms: u64,
-    /// The ETag to store instead of the one computed from the data. The source's ETag may differ
+    /// The ETag to store instead of the one computed from the data. The original's ETag may differ
     /// from the computed one, for example if the object is encrypted.
     pub etag: Option<ETag>,
     /// Checksums to store instead of the computed ones. The caller must have verified them.
@@ -112,8 +113,8 @@ impl VersionIdentity {
     }
 }
 
-/// Serializes a version id as text, because the serde encoding of `VersionId` is designed for
-/// postcard, not JSON.
+/// Serializes a version id as text, in the format of a listing's version id marker. The serde
+/// encoding of `VersionId` is designed for postcard, not JSON.
 mod as_marker {
     use super::{VersionId, VersionRef};
     use serde::de::Error as _;

@@ -1,9 +1,11 @@
 //! Records when each access key was last used, and for which service.
 //!
 //! A gateway records each access key's use at most every 15 minutes, so the recorded time may be up
-//! to 15 minutes before the actual last use. A record is an empty object named after the access
-//! key, in a bucket that clients cannot address. Storing the records as objects keeps them out of
-//! metadata group 0, which sends each of its changes to every gateway.
+//! to 15 minutes before the actual last use.
+//!
+//! A usage record is an empty object named after the access key, in a bucket that clients cannot
+//! address. The records are not part of the cluster configuration, because every configuration
+//! change is sent to every gateway.
 
 use crate::requester::Requester;
 use crate::transfer::{AccessError, Authorize, AuthorizedBucket};
@@ -24,12 +26,13 @@ use tokio::sync::Semaphore;
 pub const USAGE_BUCKET: BucketId = BucketId(0);
 /// Minimum interval between two updates of an access key's record.
 const RECORD_INTERVAL: Duration = Duration::from_mins(15);
-/// After a failed write, the access key's first use after this delay is recorded again.
+/// Replaces `RECORD_INTERVAL` after a failed write. The write is retried at the access key's next
+/// use after this delay.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of concurrent writes.
 const CONCURRENT_WRITES_MAX: usize = 4;
-/// Maximum number of keys in `next_write_times`. The map is cleared when it is full, after which
-/// each key is recorded again on its next use.
+/// Maximum number of access keys in `next_write_times`. The map is cleared when it is full. Each
+/// access key is then recorded again on its next use.
 const TRACKED_KEYS_MAX: usize = 100_000;
 /// The MD5 of an empty body.
 const EMPTY_ETAG: ETag = ETag {
@@ -167,8 +170,7 @@ pub async fn fetch_last_use(
     Ok(parse_last_use(response))
 }
 
-/// Builds the query for an access key's record in [`USAGE_BUCKET`]. `key` is the access key, as an
-/// object key.
+/// Builds the query for an access key's record in [`USAGE_BUCKET`]. `key` is the access key id.
 pub fn last_use_query(key: &ObjectKey) -> IndexQuery {
     IndexQuery::Object {
         bucket: USAGE_BUCKET,

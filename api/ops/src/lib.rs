@@ -1,14 +1,14 @@
 //! S3 operations, independent of the protocol that carries them: authorization, buckets, listings,
 //! copies and multipart uploads. The crate also has the [`audit`] log, [`counters`] and [`trace`]s
-//! that all front ends share.
+//! that all protocol front ends share.
 //!
 //! Start with [`Backend`], the interface between the front ends and the data path, and with
 //! [`transfer`], the types used in that interface. [`requester`] authorizes requests.
 //!
-//! Invariant: a request is authorized against a configuration (buckets and users) that is at least
-//! as new as the one in effect when its result was produced. Every command and query is therefore
-//! authorized again when a newer configuration is seen. [`Backend`] performs this reauthorization
-//! for requests to the metadata groups that hold objects.
+//! Invariant: a request is never authorized against a configuration (buckets and users) older than
+//! the one in effect when its result was produced. A command or query is therefore authorized again
+//! whenever a newer configuration is seen. [`Backend`] does this for requests to the metadata
+//! groups that hold objects.
 
 pub mod acls;
 pub mod actions;
@@ -113,13 +113,13 @@ pub trait Backend: Send + Sync + 'static {
     fn encryption_settings(&self) -> EncryptionSettings {
         EncryptionSettings::default()
     }
-    /// Returns the limits for direct reads, in which a client reads shards straight from the
-    /// storage nodes.
+    /// Returns the limits for direct reads, in which storage nodes write object data straight into
+    /// the client's memory.
     fn direct_read_settings(&self) -> direct::DirectReadSettings {
         direct::DirectReadSettings::DISABLED
     }
-    /// Returns a ticket that lets a session's client connect to the nodes for direct reads, or
-    /// `None` if the backend has no nodes.
+    /// Returns a ticket that lets a client connect to the storage nodes for direct reads, or `None`
+    /// if the backend has no nodes.
     fn issue_ticket(&self, _session: u64, _expires_s: u64) -> Option<Ticket> {
         None
     }
@@ -140,8 +140,8 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<(), WriteError> {
         Ok(())
     }
-    /// Waits briefly for the cluster time, as seen by the metadata group of `key`, to reach the
-    /// given time. Returns `false` if it does not.
+    /// Waits briefly for the clock of the metadata group that holds `key` to reach `_time_ms`.
+    /// Returns `false` if the wait times out.
     async fn wait_for_time(
         &self,
         _authorizer: &dyn Authorize,
@@ -175,13 +175,14 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<BatchLookup, ReadError> {
         Ok(BatchLookup::skipped(self.config(), reads.len()))
     }
-    /// Prefetches several bodies, batching the requests to the nodes. None of the bodies may have
-    /// been read yet. Returns one result per body; a body whose prefetch failed must not be read.
+    /// Prefetches several object bodies, batching the requests to the storage nodes. None of the
+    /// bodies may have been read yet. Returns one result per body; a body whose prefetch failed
+    /// must not be read.
     async fn prefetch(&self, bodies: Vec<&mut Box<dyn BodyStream>>) -> Vec<Result<(), ReadError>> {
         vec![Ok(()); bodies.len()]
     }
-    /// Waits until the version has been imported into this cluster. For versions that [are still
-    /// served from the import source](OpenObject::is_from_import_source).
+    /// Waits until the version has been imported into this cluster. Call it for a version that [is
+    /// still served from the import source](OpenObject::is_from_import_source).
     async fn fetch_imported(
         &self,
         _authorizer: &dyn Authorize,
@@ -190,9 +191,9 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<(), AccessError> {
         Ok(())
     }
-    /// Commits one command to the metadata group of `key`. If the group reports that the request
-    /// was authorized against a stale configuration, authorizes it again and calls `build_command`
-    /// with a new command id.
+    /// Commits one command to the metadata group that holds `key`. The group may report that the
+    /// request was authorized against a stale configuration. This method then authorizes the
+    /// request again, and calls `build_command` with a new command id.
     async fn commit(
         &self,
         authorizer: &dyn Authorize,
@@ -207,8 +208,8 @@ pub trait Backend: Send + Sync + 'static {
         group: GroupSelector<'_>,
         build_query: &QueryBuilder<'_>,
     ) -> Result<IndexResponse, OpError>;
-    /// Returns one page of a listing, merged from all metadata groups that hold objects, and the
-    /// newest configuration version that any of them has seen.
+    /// Returns one page of a listing, merged from all metadata groups that hold objects. Also
+    /// returns the newest configuration version that any of those groups has seen.
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError>;
     /// Like `list`, for object versions.
     async fn list_versions(
@@ -247,7 +248,7 @@ pub struct AdminHandles<'a> {
 /// Selects the metadata group for a query.
 #[derive(Debug, Clone, Copy)]
 pub enum GroupSelector<'a> {
-    /// The group that holds this key of the authorized bucket.
+    /// The metadata group that holds this object key, in the bucket that the authorizer resolves.
     ForKey(&'a ObjectKey),
     Id(MetaGroupId),
 }

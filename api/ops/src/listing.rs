@@ -11,7 +11,7 @@ use tenfour_metadata_client::api::{Config, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ConfigVersion, VersionRef};
 
-/// Request header with which an importing cluster marks its listings of the source bucket. See
+/// Request header that another cluster sends when it lists a bucket in order to import it. See
 /// [`check_import_source`].
 pub const IMPORT_HEADER: &str = "x-tenfour-import";
 /// Maximum number of attempts to read a page. A page is read again if buckets or users changed
@@ -59,7 +59,8 @@ pub async fn list_page(
     list_authorized(backend, access_request, limit, fetch_page).await
 }
 
-/// Lists one page of versions, starting after `start_after`. `page_request.start_after` is ignored.
+/// Lists one page of versions. The listing resumes after the key and version in `start_after`, and
+/// ignores `page_request.start_after`.
 pub async fn list_versions(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -110,9 +111,9 @@ where
             return Ok(page);
         }
         let latest_config = backend.refresh_config().await?;
-        // Also retry if an import into the bucket started or ended meanwhile: a page that was read
-        // before this gateway knew of the import lacks the keys that exist only in the import
-        // source.
+        // Also retry if an import from another store into this bucket started or ended meanwhile. A
+        // page read before this gateway knew of the import lacks the keys that exist only in the
+        // other store.
         let is_importing = |config: &Config| {
             config
                 .bucket_settings(bucket.id)
@@ -131,9 +132,9 @@ where
     ))
 }
 
-/// Fails if the bucket is being imported, and so cannot be the source of another import. Buckets
-/// that import from each other would otherwise forward requests in a loop. Only listings need this
-/// check, because an import lists a key before it reads it.
+/// Fails if another store's data is being imported into the bucket. Such a bucket cannot be the
+/// source of an import, because two buckets that import from each other would forward requests in a
+/// loop. Only listings need this check, because an import lists a key before it reads it.
 pub async fn check_import_source(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -155,7 +156,7 @@ pub fn encode_token(last_key: &str) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// Decodes a continuation token, or returns `None` if it is invalid.
+/// Returns the last key of the previous page, or `None` if the token is invalid.
 pub fn parse_token(token: &str) -> Option<String> {
     let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
     match bytes.split_first() {

@@ -8,13 +8,12 @@ use tenfour_types::MetaGroupId;
 pub enum NotReady {
     #[error("this gateway is shutting down")]
     Stopping,
-    /// A metadata group is unavailable.
     #[error("metadata group {0} is not responding")]
     Metadata(MetaGroupId),
     /// The cluster's placement groups have not been created yet.
     #[error("no placement groups exist yet: run `tenfour admin lay-groups` once")]
     NoPlacementGroups,
-    /// No placement group is readable.
+    /// Too few storage nodes are reachable to read any placement group.
     #[error("only {connected} of {total} nodes are reachable, too few to read any object")]
     TooFewNodes {
         /// Nodes that this gateway is connected to.

@@ -21,7 +21,8 @@ const FILTER_BYTES_MAX: usize = 1024;
 /// Maximum length of a rule id, in characters.
 const ID_CHARS_MAX: usize = 255;
 
-/// All event names that S3 defines. Rules may also name events that tenfour never emits.
+/// All event names that S3 defines. Rules may use any of them, including those that Tenfour never
+/// emits.
 const KNOWN_EVENTS: &[&str] = &[
     "s3:ObjectCreated:*",
     "s3:ObjectCreated:Put",
@@ -72,7 +73,8 @@ pub const fn event_name(kind: EventKind) -> &'static str {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NotificationRules(pub Vec<Rule>);
 
-/// Sends the listed events to an event target, for keys that match the prefix and suffix.
+/// Sends the listed events to an event target (such as a webhook), for keys that match the prefix
+/// and suffix.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rule {
     /// Unique within the bucket.
@@ -115,7 +117,7 @@ pub fn arn(target_name: &str, kind: &str) -> String {
     format!("arn:tenfour:sqs::{target_name}:{kind}")
 }
 
-/// Returns the target name and kind in an ARN, ignoring the region.
+/// Returns the event target's name and kind, ignoring the ARN's region.
 pub fn parse_arn(arn: &str) -> Option<(&str, &str)> {
     let (_region, name_and_kind) = arn.strip_prefix("arn:tenfour:sqs:")?.split_once(':')?;
     name_and_kind.split_once(':')
@@ -157,7 +159,7 @@ impl NotificationRules {
         decoded_match.or_else(|| rules.find(|rule| key_matches(rule.prefix(), rule.suffix())))
     }
 
-    /// Validates the rules as S3 does, but does not check that the targets exist.
+    /// Validates the rules as S3 does, but does not check that their event targets exist.
     pub fn check(&self) -> Result<(), RuleError> {
         if self.0.len() > RULES_MAX {
             return Err(RuleError::TooManyRules);

@@ -1,6 +1,7 @@
-//! Protection against slow clients: an idle timeout, a minimum transfer rate, and eviction of slow
-//! request bodies during a shortage. A shortage lasts while other requests are stalled waiting for
-//! memory or connections.
+//! Protection against slow clients: an idle timeout and a minimum transfer rate for request bodies.
+//!
+//! During a shortage, slow bodies are aborted sooner. This is called eviction. A shortage lasts
+//! while other requests are stalled waiting for memory or connections.
 //!
 //! Only time spent waiting for the client counts, not time spent waiting for storage.
 
@@ -21,9 +22,8 @@ const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 /// More lenient limits for object data, which may share a slow link with other transfers.
 const OBJECT_RATE_WINDOW: Duration = Duration::from_secs(60);
 const OBJECT_MIN_BYTES_PER_SECOND: u64 = 1 << 10;
-/// During a shortage, a request is aborted (its body is evicted) if the body is idle for this long.
-/// It is also aborted if its rate is below the minimum after this much time spent waiting for the
-/// client.
+/// During a shortage, a body is evicted once it has been idle for this long. It is also evicted if
+/// its rate is below the minimum after this much waiting in the current window.
 const SHORTAGE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Interval between eviction checks.
 const SHORTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -36,8 +36,8 @@ pub struct SlowClientGuard {
     is_first_window: bool,
     window_wait_time: Duration,
     window_bytes: u64,
-    /// Active while other requests are stalled waiting for the memory or connection that this body
-    /// holds.
+    /// Reports whether other requests are stalled waiting for the memory or connection that this
+    /// body holds. If `None`, the body is never evicted.
     shortage: Option<Shortage>,
 }
 
@@ -69,7 +69,7 @@ impl SlowClientGuard {
         }
     }
 
-    /// Returns a guard with the limits for object data.
+    /// Returns a guard with the more lenient limits for object data.
     pub fn for_object() -> Self {
         Self {
             min_bytes_per_second: OBJECT_MIN_BYTES_PER_SECOND,
@@ -116,7 +116,6 @@ impl SlowClientGuard {
                 || self.window_bytes < bytes_at_rate(total_wait, self.min_bytes_per_second))
     }
 
-    /// Records received bytes.
     pub fn record_received(&mut self, byte_count: usize) {
         self.window_bytes += byte_count as u64;
     }
@@ -155,8 +154,8 @@ impl Shortage {
         self.stalled_waiters.load(Ordering::Relaxed) > 0
     }
 
-    /// Awaits `acquire`. If that takes longer than `stall_threshold`, signals a shortage until `acquire`
-    /// completes.
+    /// Awaits `acquire`, a future that obtains memory or a connection. Once the wait exceeds
+    /// `stall_threshold`, signals a shortage until the future completes.
     pub async fn track_wait<T>(
         &self,
         stall_threshold: Duration,

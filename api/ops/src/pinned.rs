@@ -1,7 +1,9 @@
-//! The object version that an open handle refers to. Access is authorized when the handle is
-//! opened, not on each read. The version stays readable, even after it is deleted, until the
-//! [`PinnedVersion`] is dropped. The handle's owner must drop it when [`PinnedVersion::is_allowed`]
-//! returns false.
+//! The object version behind an object handle. A client opens a handle to read one version
+//! repeatedly.
+//!
+//! Access is authorized when the handle is opened, not on each read. The version stays readable,
+//! even after it is deleted, until the [`PinnedVersion`] is dropped. The handle's owner must drop
+//! it when [`PinnedVersion::is_allowed`] returns false.
 
 use crate::encryption::{ReadScope, may_decrypt, unlock};
 use crate::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
@@ -20,13 +22,14 @@ use tenfour_types::{
     Attributes, BucketId, EncryptionKind, Manifest, ObjectKey, Scaled as _, VersionId, VersionRef,
 };
 
-/// When a lookup finds that the version was deleted, its cached tags and ACL are taken as final if
-/// they are at most this old. Otherwise they count as uncertain.
+/// A deleted version's tags and ACL cannot be looked up again. The cached ones are trusted as final
+/// if they are at most this old when the deletion is noticed. Otherwise `are_attributes_uncertain`
+/// is set.
 const FINAL_ATTRIBUTES_AGE_MAX: Duration = Duration::from_secs(1);
 const CONCURRENT_LOOKUPS_MAX: usize = 16;
 
 pub struct PinnedVersion {
-    /// The request that opened the version, without the object's attributes.
+    /// The request that opened the version. No object attributes are attached to it.
     access_request: AccessRequest,
     pub bucket_id: BucketId,
     pub key: ObjectKey,
@@ -49,8 +52,8 @@ fn needs_customer_key(attributes: &Attributes) -> bool {
 }
 
 impl PinnedVersion {
-    /// Pins an object that was opened for a full read with `access`. An SSE-C key is not kept, so
-    /// each read must supply it.
+    /// Pins an object that `access` opened for a full read. An SSE-C key is not kept, so each read
+    /// must supply it.
     pub fn new(
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -115,7 +118,7 @@ impl PinnedVersion {
     fn is_allowed_with(&self, backend: &dyn Backend, attributes: Attributes) -> bool {
         let encryption = attributes.encryption.clone();
         let access = self.access_request.with_object_attributes(Some(attributes));
-        // Compare the ids, because the bucket may have been deleted and recreated under the same
+        // Compare bucket ids, because the bucket may have been deleted and recreated under the same
         // name.
         access
             .check(&backend.config())

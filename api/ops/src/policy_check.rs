@@ -28,9 +28,9 @@ pub fn findings(config: &Config) -> Vec<(String, Finding)> {
     policy_findings
 }
 
-/// Finds a bucket policy or trust policy with a `Deny` that identifies the principal `arn` by name
-/// only, not by its unique id. Such an "unbound" `Deny` would stop applying if the principal were
-/// renamed. Returns a label that identifies the policy.
+/// Finds a bucket policy or trust policy with an unbound `Deny` for the principal `arn`, and
+/// returns a label for that policy. A `Deny` is unbound if it identifies the principal by name
+/// only, not by unique id. It would stop applying if the principal were renamed.
 pub fn find_unbound_deny(config: &Config, arn: &str) -> Option<String> {
     let has_unbound_deny = |policy: Result<Policy, PolicyError>| {
         policy.is_ok_and(|policy| policy.has_unbound_deny(arn))

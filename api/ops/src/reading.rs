@@ -35,7 +35,7 @@ pub struct ReadRequest {
 pub enum ReadOutcome {
     /// The range to return after evaluating `If-Range`, and the open object.
     Open(ReadRange, OpenObject),
-    /// The client's copy is up to date.
+    /// 304 Not Modified.
     NotModified(ObjectMetadata),
 }
 
@@ -326,8 +326,8 @@ pub(super) fn must_hide_absence(
         } => LIST_VERSIONS,
         _ => return false,
     };
-    // The requester may learn that the key is missing if it may list the whole bucket, or may list
-    // with this key as the prefix.
+    // The requester may learn that the key is missing in two cases: it may list the whole bucket,
+    // or it may list with this key as the prefix.
     let bucket_list_request = access_request
         .for_actions(&[action], None)
         .replacing_condition_keys(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());

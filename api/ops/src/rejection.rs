@@ -1,9 +1,9 @@
-//! Maps every operation error to an S3 error code and an actionable message. All front ends share
-//! this mapping.
+//! Maps every operation error to an S3 error code and an actionable message. All protocol front
+//! ends share this mapping.
 //!
-//! An unknown outcome maps to `InternalError` (HTTP 500), not `ServiceUnavailable`: S3 clients
-//! retry both, but 503 would wrongly claim that the request had no effect. If an error has a
-//! `retry-after` header, the request had no effect.
+//! If it is unknown whether a request took effect, the error is `InternalError` (HTTP 500), not
+//! `ServiceUnavailable` (503). S3 clients retry both, but 503 would wrongly claim that the request
+//! had no effect. If an error has a `retry-after` header, the request had no effect.
 
 use crate::OpError;
 use crate::dates::http_date;
@@ -15,7 +15,7 @@ use tenfour_metadata_client::api::ClusterRejection;
 pub use tenfour_types::native::Retry;
 use tenfour_types::{VersionId, native};
 
-/// Maximum length of an error message in the native protocol, in bytes.
+/// Maximum length of an error message in the native RDMA protocol, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// An S3 error response.
@@ -63,12 +63,10 @@ impl Rejection {
     pub fn headers(&self) -> &[(&'static str, String)] {
         &self.headers
     }
-    /// Adds a response header.
     pub fn with_header(mut self, name: &'static str, value: &str) -> Self {
         self.headers.push((name, value.to_owned()));
         self
     }
-    /// Overrides the HTTP status.
     pub fn with_status(self, status: u16) -> Self {
         Self {
             status_override: Some(status),

@@ -2,8 +2,10 @@
 //!
 //! `tenfour_access` evaluates the requester's policies, the bucket policy and the ACLs. Users own
 //! the buckets that they create, and may perform any action on those buckets that is not explicitly
-//! denied. Root may do everything. Authorization also compares the secret that signed the request
-//! with the gateway's configuration, so a request is denied once that secret has been replaced.
+//! denied. Root may do everything.
+//!
+//! Authorization also checks that the secret key that signed the request is still the user's secret
+//! key. A request is therefore denied once the secret has been replaced.
 
 mod access_request;
 mod bucket_policies;
@@ -54,7 +56,6 @@ pub struct Requester {
 /// A request's connection details and audit trail.
 #[derive(Clone)]
 pub struct RequestContext {
-    /// The client's address, if known.
     pub address: Option<IpAddr>,
     /// Whether the client used TLS.
     pub is_tls: bool,
@@ -62,7 +63,6 @@ pub struct RequestContext {
     pub tls_version: Option<&'static str>,
     /// The region of this gateway.
     pub region: Option<Arc<str>>,
-    /// The request id.
     pub id: Arc<str>,
     condition_source: Arc<OnceLock<Box<dyn ConditionSource>>>,
     trail: Arc<AuditTrail>,
@@ -86,7 +86,8 @@ impl RequestContext {
         Self { is_tls, ..self }
     }
 
-    /// Adds the gateway's region and the connection's TLS version, such as `TLSv1.3`.
+    /// Sets the gateway's region and the connection's TLS version, such as `TLSv1.3`. The version
+    /// is ignored unless `is_tls` is already set.
     pub fn with_endpoint(self, region: &str, tls_version: Option<&'static str>) -> Self {
         let tls_version = tls_version
             .and_then(|version| version.strip_prefix("TLSv"))
@@ -182,7 +183,6 @@ static ANONYMOUS: LazyLock<Arc<Identity>> = LazyLock::new(|| {
     })
 });
 
-/// An action and its resource.
 #[derive(Clone, Copy)]
 struct ActionOnResource<'a> {
     action: &'a str,
@@ -220,7 +220,8 @@ impl Requester {
         self
     }
 
-    /// Adds condition keys that come from the connection or the body.
+    /// Adds condition keys that come from the connection or the request body, rather than from
+    /// headers.
     pub fn with_condition_keys(mut self, values: Vec<ConditionKeyValue>) -> Self {
         self.condition_values.push(values.into());
         self
@@ -293,8 +294,8 @@ impl Requester {
     }
 
     /// Authorizes an action that no bucket policy governs, such as listing buckets, and returns the
-    /// identity. Users that can own buckets (those with an owner id) are allowed unless a policy
-    /// denies the action.
+    /// identity. An identity that can own buckets (`Identity::owner` is set) is allowed unless a
+    /// policy denies the action.
     pub fn authorize(
         &self,
         config: &Config,

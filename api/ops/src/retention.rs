@@ -47,11 +47,11 @@ pub async fn require_object_lock(
     ))
 }
 
-/// Adds the governance bypass permission to the required actions, if the bypass was requested and
-/// the requester has that permission. The request then fails if the permission is revoked before it
-/// commits. A requester without the permission proceeds without the bypass.
+/// Returns the access request to authorize, and whether governance-mode retention is bypassed.
 ///
-/// Returns the request to authorize, and whether the bypass applies.
+/// The bypass applies if it was requested and the requester has the permission for it. That
+/// permission is then added to the required actions, so the request fails if the permission is
+/// revoked before the commit. A requester without the permission proceeds without the bypass.
 pub fn with_governance_bypass(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -76,8 +76,8 @@ pub async fn set_retention(
     let (access_request, bypass_governance) =
         with_governance_bypass(backend, access_request, is_bypass_requested);
     // S3 requires the bypass permission to change GOVERNANCE to COMPLIANCE, because that change
-    // rules out any later bypass. The gateway must check this, because the metadata service accepts
-    // any change to a stricter retention.
+    // rules out any later bypass. The metadata service accepts any change to a stricter retention,
+    // so the gateway must do this check.
     if !bypass_governance
         && retention.is_some_and(|new_retention| new_retention.mode == RetentionMode::Compliance)
     {
@@ -111,9 +111,11 @@ pub async fn set_retention(
     }
 }
 
-/// Returns whether to retry a request that failed with `Locked`. Retention is enforced by cluster
-/// time, which lags behind the local clock. If the version's retention has expired by the local
-/// clock, waits for the cluster time to catch up, and returns `true` if it does.
+/// Returns whether to retry a request that failed with `Locked`.
+///
+/// Retention is enforced by cluster time: the metadata service's clock, which lags behind the local
+/// clock. If the retention has expired by the local clock, waits for the cluster time to catch up,
+/// and returns `true` if it does.
 pub(super) async fn wait_if_retention_just_expired(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -135,8 +137,8 @@ pub(super) async fn wait_if_retention_just_expired(
     }
 }
 
-/// Rejects a retention date in the past. A wrong local clock cannot release a lock here, because
-/// locks are enforced by cluster time.
+/// Rejects a retention date that is in the past by the local clock. A wrong local clock cannot
+/// release a lock, because locks are enforced by the metadata service's clock.
 pub fn require_future_date(retention: Retention) -> Result<(), Rejection> {
     if retention.until_ms > now_ms() {
         return Ok(());

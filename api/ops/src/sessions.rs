@@ -25,15 +25,14 @@ use zeroize::Zeroizing;
 
 /// Name of the IAM document that holds the cluster's session secret.
 pub const KEY_DOCUMENT: &str = "sts/key";
-/// Prefix of session access keys.
 pub const ACCESS_KEY_PREFIX: &str = "ASIA";
 /// Maximum length of a token's text form. It keeps request headers within the limits of common
 /// proxies, and lets an RDMA login fit in one message.
 pub const TOKEN_BYTES_MAX: usize = 7168;
 
 /// A token that cannot be decrypted may have been issued under a configuration that this gateway
-/// has not seen yet. If it claims to be at least this many versions ahead, it is reported as
-/// invalid instead, because no gateway lags that far.
+/// has not seen yet. No gateway lags by this many configuration versions, so a token that is this
+/// far ahead is reported as invalid.
 const CONFIG_VERSIONS_AHEAD_MAX: u64 = 10_000;
 const TOKEN_FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 9;
@@ -66,20 +65,21 @@ pub enum TokenError {
     NewerThanConfig,
 }
 
-/// The keys that protect sessions, derived from a secret that only the gateways share.
+/// The keys that protect sessions. They are derived from the cluster's session secret, which only
+/// the gateways use.
 pub struct SessionKeyring {
     token_key: Zeroizing<[u8; 32]>,
     secret_derivation_key: [u8; 32],
     digest_key: [u8; 32],
 }
 
-/// JSON form of the key document.
+/// JSON form of the IAM document that holds the session secret.
 #[derive(Serialize, Deserialize)]
 struct KeyDocument {
     secret: String,
 }
 
-/// Returns the key document for a new secret.
+/// Returns the IAM document that stores a new session secret.
 pub fn new_key_document(secret: [u8; 32]) -> String {
     serde_json::to_string(&KeyDocument {
         secret: hex::encode(secret),
@@ -182,7 +182,6 @@ impl SessionKeyring {
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..DIGEST_BYTES])
     }
 
-    /// Derives a session's secret key from its access key.
     pub fn secret_key(&self, access_key: &str) -> String {
         let hash = blake3::keyed_hash(&self.secret_derivation_key, access_key.as_bytes());
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..SECRET_KEY_BYTES])
@@ -238,7 +237,8 @@ fn xchacha20_poly1305(key: &[u8; 32], nonce: &[u8; NONCE_BYTES]) -> Option<(Less
     ))
 }
 
-/// Derives the subkey: the first and last rows of the ChaCha state after 20 rounds.
+/// HChaCha20, which derives XChaCha's subkey: the first and last rows of the ChaCha state after 20
+/// rounds.
 fn hchacha20(key: &[u8; 32], nonce: &[u8; 16]) -> Zeroizing<[u8; 32]> {
     const COLUMNS: [[usize; 4]; 4] = [[0, 4, 8, 12], [1, 5, 9, 13], [2, 6, 10, 14], [3, 7, 11, 15]];
     const DIAGONALS: [[usize; 4]; 4] =

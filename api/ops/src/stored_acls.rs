@@ -14,8 +14,8 @@ pub const ACL_DOCUMENT: &str = "acl";
 /// Name of the bucket settings document that holds the [`Ownership`] setting.
 pub const OWNERSHIP_DOCUMENT: &str = "ownershipControls";
 
-/// Returns the bucket's object ownership setting. If the ownership controls were deleted, returns
-/// [`Ownership::ObjectWriter`], as S3 does.
+/// Returns the bucket's object ownership setting. An empty document means that the ownership
+/// controls were deleted. As in S3, the setting is then [`Ownership::ObjectWriter`].
 pub fn ownership(settings: &BucketSettings) -> Ownership {
     match settings
         .documents
@@ -28,7 +28,6 @@ pub fn ownership(settings: &BucketSettings) -> Ownership {
     }
 }
 
-/// Whether ACLs are in effect for the bucket.
 pub fn are_enabled(settings: &BucketSettings) -> bool {
     ownership(settings) != Ownership::BucketOwnerEnforced
 }

@@ -29,8 +29,8 @@ pub trait Authorize: Send + Sync {
     fn bucket_name(&self) -> Option<&BucketName> {
         None
     }
-    /// Returns the name under which the requester is fair-queued; the queues serve these names
-    /// round-robin. Empty for the cluster's internal requests.
+    /// Returns the name under which the request waits in the gateway's fair queues, which serve the
+    /// names round-robin. Empty for the cluster's internal requests.
     fn account(&self) -> &str {
         ""
     }
@@ -51,7 +51,6 @@ pub trait Authorize: Send + Sync {
 pub struct EventOrigin {
     /// The access key; empty for the cluster's internal requests.
     pub access_key: String,
-    /// The client's address.
     pub address: String,
     pub request_id: String,
     /// The kind of event raised when the request stores an object.
@@ -91,7 +90,7 @@ impl AuthorizedBucket {
         }
     }
 
-    /// Fills in `writer` if the bucket has ACLs enabled, and `event_origin` if it has a
+    /// Fills in `writer_id` if the bucket has ACLs enabled, and `event_origin` if it has a
     /// notification configuration.
     pub fn for_request(mut self, authorizer: &dyn Authorize, config: &Config) -> Self {
         self.writer_id = stored_acls::are_enabled(&self.settings)
@@ -106,7 +105,8 @@ impl AuthorizedBucket {
         self
     }
 
-    /// Returns the notification for a change, if one of the bucket's rules matches it.
+    /// Returns the event notification to send, if one of the bucket's notification rules matches
+    /// the change.
     pub fn notification(
         &self,
         kind: EventKind,
@@ -142,10 +142,9 @@ impl AuthorizedBucket {
         self.settings.versioning != Versioning::Off
     }
 
-    /// Returns the extra parameters with which a new object must be committed. Returns `None` if a
-    /// plain commit suffices: the bucket is unversioned, and the object has no attributes and
-    /// raises no event. At cluster feature level 2, which has none of these features, the result is
-    /// always `None`.
+    /// Returns the extra parameters with which a new object must be committed. Returns `None` if
+    /// none are needed: the bucket is unversioned, and the object has no attributes and raises no
+    /// event. This is always the case at cluster feature level 2, which has none of these features.
     pub fn new_version_params(
         &self,
         key: &ObjectKey,
@@ -200,8 +199,8 @@ pub enum AccessError {
     /// how much.
     #[error("{0}")]
     QuotaExceeded(String),
-    /// The bucket is being imported, and the request needs data that has not been imported yet and
-    /// cannot be fetched from the import's source now.
+    /// An import from another store into the bucket is in progress. The request needs data that has
+    /// not been imported yet, and the other store cannot supply it now.
     #[error(
         "the bucket is being imported, and the requested data could not be fetched from the import source: {0}"
     )]
@@ -209,14 +208,14 @@ pub enum AccessError {
 }
 
 /// The body of an incoming object. While the body is read, the implementation computes the
-/// checksums that the client asked for. The caller computes the MD5, because it can hash many
-/// objects in parallel, which is faster.
+/// checksums that the client asked for. The PUT pipeline computes the MD5 instead, because it is
+/// faster to hash many objects in parallel.
 #[async_trait::async_trait]
 pub trait Source: Send {
     /// Returns the total size in bytes.
     fn size(&self) -> u64;
-    /// Whether [`Source::size`] is exact. If not, it returns an upper bound at first, and the exact
-    /// size by the time the last byte is read. For an empty body, the size becomes exact in
+    /// Whether [`Source::size`] is exact. If not, `size` returns an upper bound at first, and the
+    /// exact size by the time the last byte is read. For an empty body, the size becomes exact in
     /// [`Source::ready`].
     fn is_size_exact(&self) -> bool {
         true
@@ -232,8 +231,9 @@ pub trait Source: Send {
     fn wants_md5(&self) -> bool {
         false
     }
-    /// Whether the caller must compute the CRC-64/NVME. That takes an extra pass only for encrypted
-    /// objects; otherwise it is derived from the block checksums.
+    /// Whether the PUT pipeline must compute the CRC-64/NVME. For an encrypted object, that takes
+    /// an extra pass over the data. Otherwise the CRC is derived from the erasure encoder's block
+    /// checksums.
     fn wants_crc64(&self) -> bool {
         true
     }
@@ -331,7 +331,8 @@ pub struct PutResult {
     pub summary: BodySummary,
     /// Milliseconds since the Unix epoch.
     pub modified_ms: u64,
-    /// Transports used for the shards.
+    /// The transports (RDMA verbs, shared memory, TCP) that carried the shards to the storage
+    /// nodes.
     pub transports: Transports,
 }
 
@@ -377,15 +378,15 @@ pub struct OpenObject<B = Box<dyn BodyStream>> {
     pub part_count: Option<u32>,
     /// The half-open byte range that `body` yields.
     pub range: (u64, u64),
-    /// The transports to the nodes that the read will try first, as known when the object was
-    /// opened. If the read falls back to other nodes, it may use other transports.
+    /// The transports to the storage nodes that the read will try first, as known when the object
+    /// was opened. If the read falls back to other nodes, it may use other transports.
     pub transports: Transports,
     /// Yields verified bytes in order, or an error. It never yields incorrect data.
     pub body: B,
 }
 
-/// Placeholder for `Manifest::version` in an object that is read from an import's source. No real
-/// command has this id.
+/// Placeholder for `Manifest::version` in an object that has not been imported yet, and is read
+/// from the store being imported. No real command has this id.
 pub const PASSED_THROUGH_COMMAND_ID: CommandId = CommandId {
     lease: LeaseId(0),
     sequence: 0,
@@ -424,8 +425,8 @@ impl<B: BodyStream + 'static> OpenObject<B> {
 
 /// The result of [`Backend::look_up_many`](crate::Backend::look_up_many).
 pub struct BatchLookup {
-    /// The configuration to authorize the keys against. It is at least as new as the configuration
-    /// version that each queried metadata group had seen when it responded.
+    /// The configuration to authorize the keys against. It is no older than the configuration that
+    /// any queried metadata group had seen when it responded.
     pub config: Arc<Config>,
     /// One result per key, in request order. `None` if the key was not looked up, so the caller
     /// must read it separately.
@@ -443,7 +444,7 @@ impl BatchLookup {
 /// The body of an outgoing object.
 #[async_trait::async_trait]
 pub trait BodyStream: Send {
-    /// Supplies the key of an encrypted object. Must be called before the first read.
+    /// Supplies the data key of an encrypted object. Must be called before the first read.
     fn unlock(&mut self, _: DataKey) {}
     /// Lets a backend downcast a body to its concrete type in
     /// [`Backend::prefetch`](crate::Backend::prefetch).
@@ -452,9 +453,9 @@ pub trait BodyStream: Send {
     }
     /// Returns the next chunk, or `None` at the end.
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>>;
-    /// Switches to a direct read, in which nodes write straight to the client, if the data and its
-    /// nodes allow that. Must be called before the first read. If this returns true, the data must
-    /// be read with `next_direct`.
+    /// Switches to a direct read, in which storage nodes write straight into the client's memory.
+    /// Must be called before the first read. Returns `false` if the data or its nodes do not allow
+    /// a direct read. After `true`, the data must be read with `next_direct`.
     async fn start_direct(&mut self, _: ClientRoute) -> bool {
         false
     }
@@ -463,7 +464,7 @@ pub trait BodyStream: Send {
         Ok(None)
     }
     /// Converts the unread body of a whole object into a [`PinnedBody`]. Returns `None` if the
-    /// backend cannot pin versions. If `keeps_key` is true, the pinned body keeps the data key, so
+    /// backend cannot pin versions. If `_keeps_key` is true, the pinned body keeps the data key, so
     /// its readers need not call `unlock`.
     fn into_pinned(self: Box<Self>, _keeps_key: bool) -> Option<Box<dyn PinnedBody>> {
         None
@@ -477,8 +478,8 @@ pub trait PinnedBody: Send + Sync {
     fn read(&self, range: (u64, u64)) -> (Box<dyn BodyStream>, Transports);
 }
 
-/// One step of a direct read: the requested bytes of one stripe, or as many of them as fit into the
-/// read's window (its limit on bytes in flight).
+/// One step of a direct read: the requested bytes of one stripe, or as many of them as the read's
+/// limit on bytes in flight allows.
 #[async_trait::async_trait]
 pub trait DirectStripe: Send + Sync {
     /// Returns the chunks, each of which is stored on one node. They are adjacent and in order.
@@ -563,7 +564,7 @@ pub enum ReadError {
         id: VersionId,
         /// Time of the deletion, in milliseconds since the Unix epoch.
         modified_ms: u64,
-        /// Whether the request named the marker by its version id.
+        /// Whether the request named the delete marker by its version id.
         has_version_id: bool,
     },
     /// The range starts past the end of the object.

@@ -1,6 +1,6 @@
-//! Transient checksums, which are verified against the client's value but not stored: MD5, SHA-512
-//! and three XXHash variants, which newer S3 clients may choose. Stored checksums use the
-//! algorithms of [`super::checksum`].
+//! Transient checksums, which are verified against the client's value but not stored. Newer S3
+//! clients may choose one of these algorithms: MD5, SHA-512 and three XXHash variants. For the
+//! checksums that are stored, see [`super::checksum`].
 
 use crate::transfer::SourceError;
 use aws_lc_rs::digest::{Context, SHA512};

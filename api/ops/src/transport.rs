@@ -1,5 +1,6 @@
 //! Tracks the transports (RDMA verbs, shared memory, TCP) that a request used between the gateway
-//! and the nodes. They are reported in a response header, a log field and counters.
+//! and the storage nodes. A [`Provider`] identifies one transport. The transports are reported in a
+//! response header, a log field and counters.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -21,8 +21,8 @@ use tenfour_types::{
     ObjectKey, PartRef, UploadId, VersionId,
 };
 
-/// The checksum setting of a multipart upload that specifies none, as `(algorithm,
-/// is_full_object)`: a full-object CRC-64/NVME.
+/// The checksum setting for a multipart upload whose client specifies none: a full-object
+/// CRC-64/NVME. The tuple is `(algorithm, is_full_object)`.
 pub const DEFAULT_CHECKSUM: (ChecksumKind, bool) = (ChecksumKind::Crc64Nvme, true);
 /// Number of parts fetched per query.
 const PARTS_PAGE_SIZE: u32 = 1000;
@@ -42,8 +42,8 @@ pub async fn create(
     let command_id = Mutex::new(None);
     let created_ms = now_ms();
     // Record the initiator even if the bucket has ACLs disabled, because the initiator may list the
-    // parts and abort the upload. It is stored as the object's owner; without ACLs, that owner is
-    // dropped when the upload completes.
+    // parts and abort the upload. The initiator is stored in the object's owner attribute. Without
+    // ACLs, that attribute is dropped when the upload completes.
     let initiator = access_request
         .writer(&backend.config())
         .filter(|_| backend.feature_level() >= OBJECT_VERSIONING_LEVEL);
@@ -106,9 +106,10 @@ pub async fn list_parts(
 }
 
 /// Adds the upload's initiator and encryption settings to `access_request`, unless the request is
-/// already allowed without them. A policy that requires encryption also applies to the parts, but
-/// only CreateMultipartUpload carries the encryption headers, so they must be taken from the stored
-/// upload.
+/// already allowed without them.
+///
+/// A policy that requires encryption also applies to the parts. Only CreateMultipartUpload carries
+/// the encryption headers, so they must be taken from the stored upload.
 pub async fn with_upload_context(
     backend: &dyn Backend,
     access_request: AccessRequest,
@@ -157,7 +158,8 @@ pub fn initiator_id(headers: &Headers) -> Option<String> {
 }
 
 /// Returns the checksum algorithm that a part must use, so that the object's checksum can be
-/// derived from its parts. Fails if the client requested another algorithm than the upload's.
+/// derived from its parts. Fails if `requested_kind` differs from the algorithm chosen when the
+/// upload was created.
 pub fn part_checksum_kind(
     upload: &UploadView,
     requested_kind: Option<ChecksumKind>,
@@ -210,11 +212,11 @@ pub struct CompleteUploadRequest {
     pub parts: Vec<ListedPart>,
     /// Condition on the existing object.
     pub precondition: Precondition,
-    /// Expected checksum of the whole object.
+    /// Checksum of the whole object.
     pub checksum: Option<Checksum>,
     /// Whether the checksum is full-object rather than composite.
     pub is_full_object_checksum: Option<bool>,
-    /// Expected size of the whole object.
+    /// Size of the whole object, in bytes.
     pub size: Option<u64>,
 }
 
@@ -488,8 +490,8 @@ fn derive_object_checksum(
     }
 }
 
-/// Builds a dummy manifest for the command that completes an upload which was not found, possibly
-/// because it is already complete. The metadata group never stores this manifest.
+/// Builds a dummy manifest for completing an upload that was not found. The upload may already be
+/// complete. The metadata group never stores this manifest.
 fn placeholder_manifest(upload_id: UploadId, completion: &CompleteUploadRequest) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {

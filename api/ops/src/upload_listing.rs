@@ -88,8 +88,8 @@ pub async fn list(
     }
 }
 
-/// Returns a marker that sorts after all keys with this prefix, except those in which U+10FFFF
-/// follows the prefix. The caller skips those keys one by one.
+/// Returns a marker that sorts after all keys with this prefix, except keys in which U+10FFFF
+/// follows the prefix. `list` skips those keys one by one.
 fn marker_after_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }

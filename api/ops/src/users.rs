@@ -1,4 +1,5 @@
-//! Refreshes the cached users when a request has an unknown access key.
+//! Refreshes the cached configuration, which includes the users, when a request has an unknown
+//! access key.
 //!
 //! Anyone can send unknown access keys, so the refresh queries to the metadata service are
 //! coalesced and rate-limited.
@@ -34,7 +35,7 @@ impl ConfigRefresher {
     }
 
     /// Returns a configuration that was current at some point after this call started. If a query
-    /// fails, all callers that waited for it get its error instead of retrying, because each retry
+    /// fails, all callers that waited for it get its error. They do not retry, because each retry
     /// could be slow.
     pub async fn refresh(&self) -> Result<Arc<Config>, OpError> {
         let called_at = Instant::now();

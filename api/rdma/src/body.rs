@@ -1,11 +1,13 @@
-//! Receives the body of a PUT or UploadPart in one of three modes. Inline: the body is already in a
-//! request slot (a buffer granted to the client in advance) or in a batch's buffer. Push: the
-//! client writes it in chunks with RDMA WRITEs. Pull: the gateway fetches it from the client's
-//! memory with RDMA READs.
+//! Receives the body of a PUT or UploadPart in one of three modes:
 //!
-//! In every mode the data ends up in gateway memory that the client can no longer change: a grant
-//! (the client's write access to a buffer) is sealed, that is revoked, before its data is used, and
-//! a READ makes a copy. The data is then copied once into the pipeline's buffer, and hashed there.
+//! - Inline: the body arrived with the request, or with the request's `PutMany` batch.
+//! - Push: the client writes the body in chunks with RDMA WRITEs.
+//! - Pull: the gateway fetches the body from the client's memory with RDMA READs.
+//!
+//! In every mode the data ends up in gateway memory that the client can no longer change. A grant
+//! gives the client write access to a buffer, and the gateway seals (revokes) the grant before it
+//! uses the data. A READ makes a private copy. The data is then copied once into the PUT pipeline's
+//! buffer, and hashed there.
 //!
 //! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, their digest
 //! matches the one in the authenticated request message, and every other digest and checksum from
@@ -31,7 +33,8 @@ use tenfour_types::{Checksum, ChecksumKind, Scaled};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// The client's transfer rate is checked each time the gateway has spent this long waiting for it.
+/// Length of the window over which the client's transfer rate is checked. Only time spent waiting
+/// for the client counts.
 const RATE_CHECK_WINDOW: Duration = Duration::from_secs(10);
 /// How long to wait for a rejected PUT's transfers to finish. Aborting the transfers would break
 /// the client's connection.
@@ -93,8 +96,8 @@ pub(super) struct Body<'a> {
 }
 
 enum Transfer<'a> {
-    /// The buffer that holds the body (a request slot, or the body of a `PutMany` item), and the
-    /// unread range in that buffer.
+    /// The buffer that holds the body, and the unread range in it. The buffer is a request slot
+    /// (granted to the client in advance) or the body of a `PutMany` item.
     Inline(&'a [u8], Range<usize>),
     Push(PushTransfer<'a>),
     Pull(PullTransfer),
@@ -103,7 +106,8 @@ enum Transfer<'a> {
 struct PushTransfer<'a> {
     request_id: u32,
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
-    /// Granted chunks that the client has not yet reported as written, oldest first.
+    /// The index, grant and memory permit of each chunk that the client has not yet reported as
+    /// written, oldest first.
     open_grants: VecDeque<(u32, Grant<Open>, MemoryPermit)>,
     next_chunk_index: u32,
     granted_bytes: u64,
@@ -190,9 +194,11 @@ impl<'a> Body<'a> {
     }
 
     /// Waits briefly for a rejected PUT's outstanding WRITEs and READs to finish. Call this before
-    /// sending the rejection, after which both sides revoke access to their memory: the gateway
-    /// when it drops the body, and the client as soon as it receives the rejection. Revoking access
-    /// during a transfer would break the connection, and fail all its other requests.
+    /// sending the rejection.
+    ///
+    /// After a rejection, both sides revoke access to their memory: the gateway when it drops the
+    /// body, and the client when it receives the rejection. Revoking access during a transfer would
+    /// break the connection and fail all its other requests.
     pub(super) async fn drain(&mut self) {
         let drain_future = async {
             match &mut self.transfer {
@@ -379,8 +385,8 @@ async fn allocate_chunk_buffer(
     }
 }
 
-/// Copies as much of `input[remaining]` as fits into `output`, advances `remaining`, and returns
-/// the byte count.
+/// Copies as much of the unread part of `input` as fits into `output`, and advances `remaining`
+/// past it. Returns the number of bytes copied.
 fn copy_remaining(input: &[u8], remaining: &mut Range<usize>, output: &mut [u8]) -> usize {
     let copy_len = remaining.len().min(output.len());
     let source = input
@@ -481,7 +487,7 @@ impl Source for Body<'_> {
                 .map(crc64_digest)
                 .map(blake3::Hash::from_bytes),
         };
-        // `Hash` compares in constant time.
+        // `blake3::Hash` compares in constant time.
         if digest != Some(blake3::Hash::from_bytes(self.expected.message_digest)) {
             return Err(SourceError::SignatureMismatch);
         }

@@ -2,8 +2,8 @@
 //! messages are posted in sequence order.
 //!
 //! Invariant: a sequence number is consumed exactly when its message is posted. A send first waits
-//! for space in the send queue, and then posts and consumes the number without awaiting in between.
-//! A cancelled send has therefore either posted its message or consumed no number.
+//! for space in the send queue. It then posts the message and consumes the number, with no await in
+//! between. A cancelled send has therefore either posted its message or consumed no number.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenfour_rdma::{Completion, Connection, Frozen, OperationError, Remote};

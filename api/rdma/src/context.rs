@@ -52,13 +52,15 @@ pub(super) struct SessionContext {
     /// Whether the client may use CRC-64 data digests instead of BLAKE3. The gateway announces this
     /// in its greeting message.
     pub(super) accepts_crc64: bool,
-    /// Set if the client was offered direct reads.
+    /// Set if the client was offered direct reads, in which storage nodes write straight into its
+    /// memory.
     pub(super) direct: Option<DirectSession>,
     /// Limits how many CompleteUpload requests may be receiving their part lists at once.
     pub(super) part_list_permits: Semaphore,
     pub(super) request_slots: RequestSlots,
     pub(super) handles: HandleTable,
-    /// Requests in flight by id, with the queues for their follow-up messages.
+    /// Requests in flight, by id. The value is the queue for further client messages (follow-ups)
+    /// that belong to the request, if it expects any.
     pub(super) in_flight: Mutex<HashMap<u32, Option<FollowUpSender>>>,
     pub(super) user_connection: UserConnection,
 }
@@ -114,8 +116,8 @@ impl RequestState {
         }
     }
 
-    /// Reuses this state, which was created for one item of a batch, for the item at `position`.
-    /// `context` holds that item's authorization decisions; it is `None` if the item is invalid.
+    /// Reuses the state of one batch item for the item at index `position`. `context` holds the new
+    /// item's authorization decisions, or is `None` if that item is invalid.
     pub(super) fn switch_to_item(
         &mut self,
         position: usize,
@@ -199,7 +201,7 @@ impl SessionContext {
         final_write: FinalWrite,
     ) {
         if matches!(result, Ok(Response::BatchDone)) {
-            // Do not audit or count the batch itself: each of its items already was.
+            // Do not audit or count the batch itself, because each item was audited and counted.
             state.metrics = None;
         } else if self.server.audit.is_enabled() {
             self.write_audit_record(&state, &result);
@@ -233,8 +235,8 @@ impl SessionContext {
                     .await
                 {
                     // A buffer from the shared pool counts against the user's memory quota, so keep
-                    // its permit until the WRITE completes. A buffer from a `shm` client's private
-                    // pool has no permit, so there is no need to wait.
+                    // its permit until the WRITE completes. A shared-memory (`shm`) client has its
+                    // own pool, whose buffers need no permit.
                     Ok(completion) if permit.is_some() => completion.await,
                     Ok(_) => Ok(()),
                     Err(error) => Err(error),

@@ -1,10 +1,10 @@
-//! In-memory copies of open objects, which clients read without involving the gateway's CPU
-//! (one-sided reads). There is one copy per user and object version. A copy exists as long as a
-//! handle uses it.
+//! In-memory copies of objects for which a client has opened a handle. Clients read a copy without
+//! involving the gateway's CPU (one-sided reads). There is one copy per user and object version,
+//! and it exists as long as a handle uses it.
 //!
-//! The gateway does not see one-sided reads, so it cannot evict the least recently used copy. When
-//! a new copy does not fit, the gateway evicts only from a user who holds more memory than the
-//! requesting user would hold with the new copy.
+//! The gateway does not see one-sided reads, so it cannot evict the least recently used copy. It
+//! evicts for fairness instead: only from a user who holds more memory than the requesting user
+//! would hold with the new copy.
 //!
 //! Invariant: a copy's memory holds the verified plaintext of one object version, and is never
 //! reused for anything else.
@@ -35,7 +35,7 @@ const COPIES_MAX: u64 = 1024;
 /// READs in flight can finish. A READ that arrives after the revocation breaks the client's
 /// connection.
 const GRANT_GRACE_PERIOD: Duration = Duration::from_millis(200);
-/// Maximum time that a load waits for memory that is about to be released.
+/// Maximum time that `reserve` waits for other copies to release their memory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -63,8 +63,8 @@ pub(super) struct ObjectCopies {
 pub(super) struct ObjectCopy {
     pub(super) seed: u64,
     size: usize,
-    /// The object's data, followed by a table with the CRC of each block. Unset until the object is
-    /// loaded.
+    /// Memory that clients can map or read remotely. It holds the object's data, followed by a
+    /// table with the CRC of each block. Unset until the object is loaded.
     export: OnceCell<Export>,
     blake3_table: OnceCell<Frozen>,
     is_evicted: AtomicBool,
@@ -171,12 +171,14 @@ impl ObjectCopies {
         Some(copy)
     }
 
-    /// Evicts the largest copy of the user who holds the most memory, if that is more than `user`
-    /// would hold with `needed_bytes` added. Does nothing while an earlier eviction is in progress.
+    /// Finds the user who holds the most memory, and evicts that user's largest copy. Does nothing
+    /// unless that user holds more than `user` would with `needed_bytes` added, or if an earlier
+    /// eviction is still in progress.
+    ///
     /// Returns whether any eviction is now in progress.
     fn evict_for(&self, user: &str, needed_bytes: u64) -> bool {
         // Each copy counts as at least 1/`COPIES_MAX` of the capacity. Otherwise one user could
-        // take all `COPIES_MAX` entries with small objects, and never have one evicted.
+        // reach `COPIES_MAX` with small objects, and none of them would ever be evicted.
         let weighted_bytes = |bytes: u64| bytes.max(self.capacity_bytes / COPIES_MAX);
         let entries = self.entries.lock();
         let mut copies_by_user: BTreeMap<&str, Vec<Arc<ObjectCopy>>> = BTreeMap::new();

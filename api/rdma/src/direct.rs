@@ -1,7 +1,9 @@
-//! The parts of direct reads (`tenfour_ops::direct`) that both protocols share: the window, which
-//! limits the bytes in flight to a client, and the loop over a read's stripes. The module `send`
-//! uses them for the native protocol, and `token` for HTTP requests that name an RDMA dynamically
-//! connected (DC) target.
+//! Code for direct reads, in which storage nodes write an object's data straight into the client's
+//! memory (see `tenfour_ops::direct`). It loops over a read's stripes, and limits the bytes in
+//! flight to a client with a window.
+//!
+//! The `send` module uses it for the native protocol. The `token` module uses it for HTTP requests
+//! that name an RDMA dynamically connected (DC) target.
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -19,8 +21,8 @@ use tenfour_types::direct::{Chunk, DirectReadSupport, Offer};
 use tenfour_types::native::SESSION_LIFETIME_MS_MAX;
 use tokio::sync::{Mutex, Semaphore};
 
-/// A session's ticket for connecting to the nodes stays valid this much longer than the session, in
-/// case the nodes' clocks are ahead.
+/// A client authenticates to the storage nodes with a ticket. The ticket stays valid this much
+/// longer than the session, in case the nodes' clocks are ahead.
 const CLOCK_SKEW_MAX: Duration = Duration::from_hours(1);
 
 /// The state of a native session to which direct reads were offered.

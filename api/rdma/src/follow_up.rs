@@ -1,6 +1,10 @@
-//! Follow-up messages that a client sends for a request in flight: notices that a chunk was
-//! written, further parts of a CompleteUpload's part list, the items of a batch, credit for more
-//! listing entries, and grants for the chunks of a direct read.
+//! Follow-up messages, which a client sends for a request that is already in flight:
+//!
+//! - a notice that it has written a chunk of a PUT's body;
+//! - more of a CompleteUpload's part list;
+//! - the items of a batch;
+//! - flow-control credit for more listing entries;
+//! - grants that let storage nodes write the chunks of a direct read into its memory.
 
 use tenfour_types::direct::ChunkGrant;
 use tenfour_types::limits::PARTS_MAX;

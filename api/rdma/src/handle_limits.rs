@@ -1,5 +1,6 @@
-//! Limits each user's handles and pinned bytes on this gateway, and reports the usage to the
-//! metadata service for `tenfour status`.
+//! Limits how many object handles each user may open on this gateway, and the total size of the
+//! object versions that those handles pin. Reports the usage to the metadata service for `tenfour
+//! status`.
 
 use parking_lot::Mutex;
 use std::cmp::Reverse;

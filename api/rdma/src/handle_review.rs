@@ -1,10 +1,12 @@
-//! Ends access through a handle within a second after its user loses read permission.
+//! Ends access through an object handle within a second after its user loses read permission.
 //!
 //! A user can lose permission without a configuration change: through a time condition in a policy,
 //! or a change to the object's tags or ACL. Every request through a handle is therefore authorized
-//! when it arrives. The gateway does not see one-sided reads, so it periodically reviews
-//! (reauthorizes) all loaded handles, which are those with access to an in-memory copy. A handle
-//! that cannot be reviewed in time loses access to its copy.
+//! when it arrives.
+//!
+//! A loaded handle also gives the client one-sided reads of an in-memory copy of the object. The
+//! gateway does not see those reads, so it periodically reviews (reauthorizes) all loaded handles.
+//! A handle that cannot be reviewed in time loses access to its copy.
 
 use crate::context::SessionContext;
 use crate::handle_table::{HandleEntry, no_such_handle_error};
@@ -65,7 +67,8 @@ impl SessionContext {
     ) {
         let review_on_config_change = async {
             while config_updates.changed().await.is_ok() {
-                // Review loaded handles first: the others are also authorized on each request.
+                // Review loaded handles first. The others are less urgent, because each request
+                // through them is authorized anyway.
                 self.revoke_denied(&self.handles.loaded_handles()).await;
                 self.revoke_denied(&self.handles.page(0, usize::MAX)).await;
             }
@@ -101,9 +104,11 @@ impl SessionContext {
         }
     }
 
-    /// Reviews one page of handles in each interval. This closes idle handles whose user has lost
-    /// read permission. It also keeps the cached tags and ACLs fresh, because they cannot be looked
-    /// up once a version is deleted.
+    /// Reviews one page of handles in each interval, which closes idle handles whose user has lost
+    /// read permission.
+    ///
+    /// The review also keeps the cached tags and ACLs fresh. Once a version is deleted, they can no
+    /// longer be looked up, and only the cached values remain.
     async fn review_unloaded_handles(self: &Arc<Self>) {
         let (mut cursor, mut round_end_id) = (0, 0);
         loop {
@@ -112,8 +117,9 @@ impl SessionContext {
             // no second lookup here.
             let paused_at = Instant::now();
             sleep(REVIEW_INTERVAL).await;
-            // A round covers only the handles that were open at its start. Otherwise a client that
-            // keeps opening objects could prevent its older handles from being reviewed again.
+            // A round (one pass over the table) covers only the handles that were open at its
+            // start. Otherwise a client that keeps opening objects could prevent its older handles
+            // from being reviewed again.
             if cursor == 0 {
                 round_end_id = self.handles.last_id();
             }

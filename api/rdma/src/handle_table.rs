@@ -1,6 +1,7 @@
-//! The handles of one session. Removing a handle unpins its object version, stops counting it
-//! against the user's limits, and ends its access to a loaded copy. Only reads that have already
-//! started keep the version pinned.
+//! The object handles of one session. Removing a handle unpins its object version, and stops
+//! counting the handle against the user's limits. It also drops the handle's `CopyLease`, which is
+//! its access to an in-memory copy of the object. Reads that have already started keep the version
+//! pinned until they finish.
 
 use crate::copies::CopyLease;
 use crate::handle_limits::HandleCharge;

@@ -71,8 +71,8 @@ impl SessionContext {
         let key = object_key(key)?;
         let request = build_read_request(read, selector, state.customer_key.take())?;
         let mut outcome = request.get(backend, access, &key).await?;
-        // Only a version that this cluster stores can be pinned, so copy it from the import source
-        // first.
+        // The object is still in the external bucket that is being imported. Only a version that
+        // this cluster stores can be pinned, so import it first.
         if let ReadOutcome::Open(_, object) = &outcome
             && object.is_from_import_source()
         {
@@ -106,8 +106,8 @@ impl SessionContext {
         let version = PinnedVersion::new(backend, access, key, object, requested_at)?;
         let version = Arc::new(version);
         let handle = self.handles.insert(version.clone(), charge);
-        // Authorize again: if the configuration has just changed, the resulting review may have run
-        // before this handle was inserted.
+        // Authorize again. A configuration change triggers a check of all open handles, and that
+        // check may have run just before this handle was inserted.
         if !version.is_allowed(backend) {
             self.handles.remove(handle);
             return Err(OpError::from(AccessError::Denied).into());

@@ -65,9 +65,9 @@ pub struct RdmaConfig {
     pub region: String,
     /// Total registered memory for clients, in bytes; 256 MiB by default.
     pub memory_bytes: usize,
-    /// Size in bytes of each `shm` client's private pool; 8 MiB by default. The pools are taken
-    /// from `memory_bytes`. Each client gets its own pool because an `shm` peer can read the whole
-    /// pool that it maps.
+    /// Size in bytes of the private buffer pool of each shared-memory (`shm`) client; 8 MiB by
+    /// default. The pools are taken from `memory_bytes`. Each client needs its own pool, because it
+    /// can read the whole pool that it maps.
     pub shm_client_pool_bytes: usize,
     /// Maximum number of connections; 512 by default.
     pub max_connections: usize,

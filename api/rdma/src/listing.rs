@@ -21,8 +21,8 @@ use tokio::time::timeout;
 
 /// Maximum encoded size of an entry excluding its key, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
-/// Buffered entries are sent once they exceed this many bytes, which leaves space in the message
-/// for one more entry.
+/// Buffered entries are sent once they exceed this many bytes. The threshold leaves space in the
+/// message for one more entry.
 const FLUSH_THRESHOLD_BYTES: usize =
     FRAME_BODY_BYTES_MAX - ENTRY_OVERHEAD_BYTES - KEY_BYTES_MAX - 64;
 
@@ -82,7 +82,7 @@ impl SessionContext {
         }
     }
 
-    /// Like `list`, but lists all versions.
+    /// Lists object versions and delete markers, as ListObjectVersions does.
     pub(super) async fn list_versions(
         &self,
         access_request: &AccessRequest,
@@ -174,8 +174,8 @@ pub(super) fn invalid_continuation_token_error() -> Rejection {
     )
 }
 
-/// Builds the continuation token for the page after a version: the version id (if any), a space,
-/// and the key. The two parts are S3's version id marker and key marker.
+/// Builds the continuation token for the page that follows `version` of `key`. The token is S3's
+/// version id marker (which may be empty), a space, and S3's key marker.
 fn encode_version_token(key: &str, version: Option<VersionRef>) -> String {
     match version {
         Some(VersionRef::Id(id)) => format!("{} {key}", id.to_listing_marker()),

@@ -1,9 +1,11 @@
-//! Authenticates a client before anything else is served. See `tenfour_types::native::login`.
+//! Authenticates a client before any of its requests is served. The client proves that it knows its
+//! secret key (see `tenfour_types::native::login`).
 //!
-//! A failed login does not reveal why it failed. An unknown user costs the gateway the same work as
-//! a wrong proof of the secret key, including the refresh of the cached users, so timing reveals
-//! nothing either. The only exception is expired temporary credentials: the client is told of the
-//! expiry, but only after it has proved that it knows their secret key.
+//! A failed login does not reveal why it failed. Its timing reveals nothing either: an unknown user
+//! and a wrong proof cost the gateway the same work, including a refresh of the cached users.
+//!
+//! The only exception is expired temporary credentials. The client is told of the expiry, but only
+//! after it has proved that it knows their secret key.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -59,7 +61,7 @@ pub(super) struct Authenticator {
     backend: Arc<dyn Backend>,
     refresher: ConfigRefresher,
     region: String,
-    /// Used in place of an unknown user's secret key.
+    /// Used in place of an unknown user's secret key, so that the check takes the same time.
     dummy_secret: String,
 }
 
@@ -214,8 +216,8 @@ fn invalid_credentials_error() -> Rejection {
     Rejection::new("AccessDenied", message)
 }
 
-/// Verifies and decodes a session token. Call this only after the client has proved knowledge of
-/// its secret key.
+/// Verifies and decodes an STS session token. Call this only after the client has proved that it
+/// knows its secret key, because the error reveals whether the token has expired.
 fn verify_session_token(
     config: &Config,
     token: &str,
@@ -228,7 +230,6 @@ fn verify_session_token(
     }
 }
 
-/// The error for expired temporary credentials.
 pub(super) fn expired_token_error() -> Rejection {
     Rejection::new("ExpiredToken", "The provided token has expired.")
 }
@@ -240,9 +241,10 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Fails if the user was disabled or removed, or has a new secret key. For temporary
-    /// credentials, fails if they were revoked, by a change to their user or role or by revoking
-    /// all STS sessions.
+    /// Fails if the user was disabled or removed, or has a new secret key.
+    ///
+    /// For temporary credentials, fails if they were revoked. A change to their user or role
+    /// revokes them, and so does a revocation of all STS sessions.
     pub(super) fn check_still_valid(&self, config: &Config) -> Result<(), AccessError> {
         match &self.session {
             Some(_) => self.requester.identity(config).map(drop),

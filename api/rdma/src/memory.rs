@@ -1,13 +1,15 @@
-//! Registered memory for external clients: one shared pool, except that each `shm` client gets a
-//! private pool.
+//! Registered memory for external clients. `tcp` and `verbs` clients share one pool. Each
+//! shared-memory (`shm`) client gets a private pool.
 //!
-//! Over `tcp` and `verbs`, a client can access only the buffers granted to it. Over `shm` a client
-//! maps the whole pool, which therefore must hold no other client's data. The pools together never
-//! exceed the memory budget. If the server has both `shm` and other listeners, half of the budget
-//! is for the private pools.
+//! Over `tcp` and `verbs`, a client can access only the buffers granted to it. An `shm` client maps
+//! the whole pool, so that pool must hold no other client's data.
+//!
+//! The pools together never exceed the memory budget. If the server has both `shm` and other
+//! listeners, half of the budget is for the private pools. One user may hold at most half of the
+//! shared pool.
 //!
 //! To avoid deadlock, **a request never waits for more memory while it holds memory** that it can
-//! release only by making progress. One user may hold at most half of the shared pool.
+//! release only by making progress.
 
 use crate::RdmaConfig;
 use std::sync::Arc;
@@ -148,7 +150,7 @@ impl Drop for ClientMemory {
     }
 }
 
-/// Allocates buffers for one client's requests, from that client's pool.
+/// Allocates (leases) buffers for one client's requests, from that client's pool.
 #[derive(Clone)]
 pub(super) struct ClientAllocator {
     pool: Pool,
@@ -214,9 +216,9 @@ impl ClientAllocator {
         Some((self.pool.try_lease(bytes)?, permit))
     }
 
-    /// Leases a buffer for a request slot (a buffer granted to the client in advance). Succeeds
-    /// only if more than half of the pool is free, because the client keeps the slot for as long as
-    /// it is connected.
+    /// Allocates a buffer for a request slot, which is granted to the client in advance to hold its
+    /// requests. The client keeps the slot for as long as it is connected, so this succeeds only if
+    /// more than half of the pool is free.
     pub(super) fn try_lease_slot(&self, bytes: usize) -> Option<Buffer> {
         let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
         has_headroom.then(|| self.pool.try_lease(bytes)).flatten()

@@ -92,8 +92,8 @@ pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
     Ok(headers)
 }
 
-/// Returns whether `name` is a valid lower-case HTTP field name (RFC 9110, section 5.1). Headers
-/// stored over RDMA may later be returned over HTTP.
+/// Returns whether `name` is a valid lower-case HTTP field name (RFC 9110, section 5.1). This is
+/// required because a header stored over RDMA may later be returned over HTTP.
 fn is_header_name(name: &str) -> bool {
     name.bytes().all(|byte| {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"!#$%&'*+-.^_`|~".contains(&byte)

@@ -1,12 +1,13 @@
-//! Sends the data of a GET in the native protocol: through the gateway, or by a direct read, in
-//! which the nodes write straight to the client.
+//! Sends the data of a GET in the native RDMA protocol. The data either passes through the gateway,
+//! or the storage nodes write it straight to the client (a direct read).
 //!
 //! For each stripe of a direct read, the gateway tells the client which node will send each chunk.
 //! The client grants each node write access for its chunks, and the gateway then tells the nodes to
 //! send them. The gateway itself sends any chunks that do not arrive.
 //!
-//! Invariant: a chunk is reported as delivered only after its RDMA WRITE has completed, or has been
-//! posted ahead of the report on the same connection.
+//! Invariant: the client has a chunk's data before it receives the `Delivered` message for that
+//! chunk. Either the chunk's RDMA WRITE has completed, or it was posted ahead of the message on the
+//! same connection.
 
 use crate::context::{FinalWrite, RequestState, SessionContext};
 use crate::digest::Digester;
@@ -27,9 +28,11 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
 impl SessionContext {
-    /// Sends `body`, which is `range_bytes` long, to the client. Returns the data's digest, and the
-    /// last RDMA WRITE, which the caller must post together with the response. A direct read
-    /// reports a digest per chunk instead, and returns zeros and no WRITE.
+    /// Sends `body`, which is `range_bytes` long, to the client. Returns the data's digest and the
+    /// last RDMA WRITE. The caller must post that WRITE together with the response.
+    ///
+    /// A direct read sends the client one digest per chunk. In that case the returned digest is all
+    /// zeros, and there is no WRITE.
     pub(crate) async fn send_body(
         &self,
         body: &mut dyn BodyStream,
@@ -98,8 +101,9 @@ struct DirectRead<'a> {
     context: &'a SessionContext,
     session: &'a DirectSession,
     request_id: u32,
-    /// Locked from the time an `Assign` message is sent until the client's grants arrive. Only one
-    /// `Assign` is therefore outstanding, and the grants need no id to identify it.
+    /// Receives the client's grants. Locked from the time an `Assign` message is sent until its
+    /// grants arrive. Only one `Assign` is therefore outstanding, so grants need not say which one
+    /// they answer.
     follow_ups: Mutex<&'a mut mpsc::Receiver<FollowUp>>,
     digest_kind: DigestKind,
     range_bytes: u64,

@@ -1,8 +1,11 @@
 //! One client's session, from the welcome message that follows the login until the connection ends.
 //!
 //! One task receives the client's frames and spawns a task per request, which sends its own
-//! response. A frame that is out of sequence or violates the protocol ends the session without a
-//! response, because such a frame comes from an impostor or from a faulty client.
+//! response. A request arrives as an ordinary message, or as an RDMA WRITE into a request slot (a
+//! buffer granted to the client in advance).
+//!
+//! A frame that is out of sequence or violates the protocol comes from an impostor or a faulty
+//! client. It ends the session without a response.
 
 use crate::channel::MessageSender;
 use crate::context::{FinalWrite, OccupiedSlot, RequestState, ServerState, SessionContext};

@@ -1,6 +1,6 @@
-//! A session's request slots: gateway buffers into which the client may write a small request, with
-//! its body, by RDMA WRITE. A grant gives the client remote write access to a buffer, and is good
-//! for one request; sealing revokes that access.
+//! A session's request slots: gateway buffers into which the client may write a small request and
+//! its body, by RDMA WRITE. A grant gives the client write access to one slot for one request.
+//! Sealing the slot revokes that access.
 //!
 //! A slot's life cycle: granted → written by the client → sealed → read by the request handler →
 //! granted again under a new remote key, which is sent with the response.
@@ -20,8 +20,8 @@ pub(super) struct RequestSlots {
 }
 
 impl RequestSlots {
-    /// Creates a session's slots and grants them to the client: as many as spare memory allows,
-    /// possibly none.
+    /// Creates a session's slots and grants them to the client. Creates only as many as spare
+    /// memory allows, which may be none.
     pub(super) fn create_and_grant(
         connection: Connection,
         allocator: &ClientAllocator,
@@ -55,7 +55,7 @@ impl RequestSlots {
         Some(grant.seal().await)
     }
 
-    /// Grants a slot again; `None` when the connection is broken.
+    /// Grants the client write access to a slot. Returns `None` if the connection is broken.
     pub(super) fn regrant(&self, index: u16, buffer: Buffer) -> Option<RequestSlot> {
         let grant = self
             .connection

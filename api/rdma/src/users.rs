@@ -1,5 +1,5 @@
-//! Per-user limits for connected clients, and the configuration watch that ends sessions whose
-//! credentials were revoked.
+//! Per-user limits for connected clients. Also watches the cluster configuration, so that a session
+//! ends when its credentials are revoked.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -15,9 +15,11 @@ use tokio::time::{Instant, sleep, timeout};
 const CONNECTIONS_PER_USER_MAX: usize = 256;
 /// Maximum number of requests in flight per user, across all connections.
 const REQUESTS_PER_USER_MAX: usize = 1024;
-/// `POLL_INTERVAL` is the time between checks of the cached configuration, and `REFRESH_INTERVAL`
-/// is the time between refreshes of that cache. Revoking credentials must end their sessions within
-/// one second, so the sum of the two intervals must stay well below that.
+/// Interval between checks of the gateway's cached configuration. The cache itself is refreshed
+/// every `REFRESH_INTERVAL`.
+///
+/// Revoking credentials must end their sessions within one second, so the sum of the two intervals
+/// must stay well below that.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -29,7 +31,7 @@ pub(super) struct UserLimits {
     connection_count: AtomicUsize,
 }
 
-/// The users that are connected.
+/// The limits of each user who has a connection.
 pub(super) struct ConnectedUsers {
     limits: Mutex<HashMap<String, Weak<UserLimits>>>,
     memory_units_per_user: usize,
@@ -98,8 +100,8 @@ pub(super) async fn watch_config(
         // The server itself holds one receiver, so a higher count means that clients are connected.
         if config_sender.receiver_count() > 1 && last_refresh_at.elapsed() >= REFRESH_INTERVAL {
             last_refresh_at = Instant::now();
-            // Bound the wait, so that a stalled refresh does not keep pushed updates from reaching
-            // the sessions.
+            // Time out, because a stalled refresh would otherwise stop this loop from forwarding
+            // pushed updates to the sessions.
             match timeout(REFRESH_INTERVAL, backend.refresh_config()).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {

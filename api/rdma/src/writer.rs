@@ -1,4 +1,4 @@
-//! Writes object data from the gateway into the memory of a client of the native protocol.
+//! Writes object data from the gateway into a client's memory, for the native RDMA protocol.
 
 use crate::context::{FinalWrite, SessionContext};
 use crate::digest::Digester;
@@ -87,8 +87,9 @@ impl<'a> ClientMemoryWriter<'a> {
         Ok(())
     }
 
-    /// Leases a buffer for the next chunk. If no buffer is free, waits for this GET's own WRITEs to
-    /// complete. Waits for other requests to free memory only when this GET has no WRITE in flight.
+    /// Allocates a buffer for the next chunk. If no buffer is free, waits for this GET's own WRITEs
+    /// to complete. Waits for other requests to free memory only when this GET has no WRITE in
+    /// flight.
     async fn allocate_chunk(&mut self) -> Result<Chunk, Rejection> {
         let chunk_len = usize::try_from(self.remaining_bytes())
             .unwrap_or(usize::MAX)
@@ -158,8 +159,8 @@ impl<'a> ClientMemoryWriter<'a> {
         }
     }
 
-    /// Returns the digest of all data, and the last chunk, which the caller must post together with
-    /// the response.
+    /// Returns the digest of all data, and the WRITE of the last chunk. The caller must post that
+    /// WRITE together with the response.
     pub(crate) fn finish(mut self) -> ([u8; 32], FinalWrite) {
         let last_chunk = self.current_chunk.take();
         let destination = last_chunk

@@ -1,5 +1,5 @@
-//! Converts operation errors (`tenfour_ops::rejection`) and HTTP-level errors to the S3 library's
-//! error type.
+//! Converts operation errors (`tenfour_ops::rejection`) and HTTP-level errors to the error type of
+//! the S3 library (`s3s`).
 
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};

@@ -1,8 +1,9 @@
 //! Fuzz targets that check invariants for arbitrary S3 client input. Unit tests replay them over
 //! `fuzz/corpus`.
 //!
-//! Each function accepts arbitrary bytes, panics if an invariant is violated, and returns whether
-//! the input parsed. Input that the S3 library parses (policies, signatures) is not fuzzed here.
+//! Each target accepts arbitrary bytes, panics if an invariant is violated, and returns whether the
+//! input parsed. Input that the S3 library (`s3s`) parses, such as policies and signatures, is not
+//! fuzzed here.
 
 use crate::body::chunk_signer::ChunkVerifier;
 use crate::body::chunked::{AwsChunkedDecoder, DecodeStep, FramingError};
@@ -25,8 +26,8 @@ use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::listing::{encode_token, parse_token};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 
-/// The first this many bytes of the fuzz input are the offsets at which the rest is split into HTTP
-/// body frames.
+/// Number of split points at the start of a fuzz input. Each is one byte: an offset at which the
+/// rest of the input is split into HTTP body frames.
 const SPLIT_POINT_COUNT: usize = 4;
 const HEADERS_MAX: usize = 64;
 const SECRET_KEY: &str = "secret";
@@ -323,8 +324,9 @@ pub fn xml(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that continuation tokens, ETags and checksums each have one canonical encoding, and that
-/// the key list of a bundle request (a read of many objects) survives a round trip.
+/// Checks that continuation tokens, ETags and checksums each have one canonical encoding.
+///
+/// Also checks that the key list of a multi-object read (a bundle request) survives a round trip.
 pub fn text(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;

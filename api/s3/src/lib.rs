@@ -1,10 +1,10 @@
-//! S3 over HTTP: the server, request validation, and the mapping between the s3s library's types
-//! and ours. The library's types stay in this crate and `tenfour-admin`.
+//! S3 over HTTP: the server, request validation, and the mapping between the types of the S3
+//! library (s3s) and ours. Only this crate and `tenfour-admin` use the library's types.
 //!
 //! Start reading at [`Server`] in `server`, which handles sockets and limits. [`request`] rejects
 //! or normalizes requests that s3s would misinterpret. s3s then verifies the signature and routes
 //! to `service`, which implements the operations with [`tenfour_ops`]. Object data bypasses s3s:
-//! [`body`] reads it from the socket directly into the data path's buffers.
+//! [`body`] reads it from the socket directly into the PUT pipeline's buffers.
 
 pub mod body;
 mod cors;
@@ -45,9 +45,9 @@ pub struct HttpConfig {
     pub listen: SocketAddr,
     /// The region that signatures must name; `us-east-1` by default.
     pub region: String,
-    /// Base domain for virtual-hosted requests. Requests to other hosts (all hosts, if unset) are
-    /// parsed as path-style. They are rejected if the host name begins with a bucket's name,
-    /// because they were probably meant as virtual-hosted.
+    /// Base domain for virtual-hosted requests. A request to any other host is parsed as
+    /// path-style; if this is unset, all requests are. Such a request is rejected if its host name
+    /// begins with a bucket's name, because it was probably meant as virtual-hosted.
     pub domain: Option<String>,
     /// The kinds of request that may use SigV2; by default, only presigned URLs and browser
     /// forms.

@@ -40,7 +40,6 @@ impl Query {
             .map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// Returns the number of parameters.
     pub fn count(&self) -> usize {
         self.0.len()
     }

@@ -11,8 +11,8 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 
 /// Creates the routes of a listener.
 pub trait RouteProvider: Sync {
-    /// Creates the routes of the non-S3 APIs. They share `key_usage` with the S3 API, so that each
-    /// use of an access key is recorded once.
+    /// Creates the routes of the IAM, STS and admin APIs. They share `key_usage` with the S3 API,
+    /// so that each use of an access key is recorded once.
     fn api_routes(
         &self,
         key_usage: KeyUsageRecorder,
@@ -22,7 +22,8 @@ pub trait RouteProvider: Sync {
     fn console_routes(&self, http_config: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
 }
 
-/// APIs other than S3. They authenticate requests themselves, and bypass S3's request validation.
+/// The IAM, STS and admin APIs. They authenticate requests themselves, and bypass S3's request
+/// validation.
 #[async_trait::async_trait]
 pub trait ApiRoutes: Send + Sync {
     /// Whether the request is for these routes.
@@ -34,10 +35,10 @@ pub trait ApiRoutes: Send + Sync {
 /// The web console's pages, which are served without authentication or auditing.
 #[async_trait::async_trait]
 pub trait ConsoleRoutes: Send + Sync {
-    /// Serves a console page, or returns `None` to pass the request on to the other APIs and S3.
+    /// Serves a console page, or returns `None` to pass the request on to [`ApiRoutes`] or S3.
     /// `is_tls` says whether the client connected over TLS, either directly or to a trusted proxy.
     async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse>;
-    /// Adds headers to responses from the APIs and S3, so that stored files cannot run scripts in
-    /// the console's origin.
+    /// Adds sandbox headers to a response from S3 or [`ApiRoutes`], so that stored objects cannot
+    /// run scripts in the console's origin.
     fn add_sandbox_headers(&self, headers: &mut HeaderMap);
 }

@@ -18,7 +18,7 @@ const STRIPE_ID: StripeId = StripeId {
 };
 const RUN_DURATION: Duration = Duration::from_millis(250);
 
-/// Throughput in bytes per second.
+/// Single-core AES-256-GCM throughput.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CipherThroughput {
     pub(super) encrypt_rate: f64,

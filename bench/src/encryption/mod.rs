@@ -57,7 +57,7 @@ struct BucketLoad {
     workers: Vec<Worker>,
 }
 
-/// Results of one operation over one transport. Each element of `rounds` is `[plaintext,
+/// Results of one operation over one transport. Each round has two measurements: `[plaintext,
 /// encrypted]`.
 struct OperationResults {
     operation: Operation,

@@ -19,7 +19,8 @@ pub(super) struct Report {
     rows: Vec<ReportRow>,
 }
 
-/// One row of the report. Times are gateway CPU time per operation.
+/// One row of the report. Times are gateway CPU time per operation. `added_ms` is the extra time
+/// with encryption, and `openssl_ms` is the time that OpenSSL needs to encrypt one object.
 #[derive(Serialize)]
 struct ReportRow {
     operation: &'static str,

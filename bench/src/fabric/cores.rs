@@ -12,8 +12,8 @@ pub(super) struct AffinityGuard {
 }
 
 impl AffinityGuard {
-    /// Pins this thread to its first allowed core. Returns `None` if there is no second core for
-    /// the peer.
+    /// Pins this thread to its first allowed core, and picks the second one for the peer process.
+    /// Returns `None` if only one core is allowed.
     pub(super) fn pin() -> Result<Option<Self>> {
         let previous_affinity = sched_getaffinity(None)?;
         let mut allowed_cores = (0..CpuSet::MAX_CPU).filter(|cpu| previous_affinity.is_set(*cpu));

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 /// How long to wait for the peer process to connect, and later to exit.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Untimed operations before each measurement.
+/// Number of untimed operations before each measurement.
 const WARM_UP_OPERATIONS: usize = 200;
 /// Number of operations to post between two reads of the clock, when measuring throughput.
 const OPERATIONS_PER_CLOCK_CHECK: usize = 32;
@@ -50,7 +50,7 @@ impl Measurement {
     }
 }
 
-/// Runs all measurements for one transport and mode.
+/// Measures every kind of operation at every size, for one transport and one polling mode.
 pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
     let mut bench = Bench::start(config).await?;
     let mut measurements = Vec::new();

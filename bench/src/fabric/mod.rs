@@ -2,9 +2,9 @@
 //! processes on this machine.
 //!
 //! The second process is this same binary ([`peer`]). Each kind of operation is measured at each
-//! size and over each transport. Latency is measured with one operation in flight, and throughput
-//! with many. `tcp` is measured in plaintext, with TLS, and with the pre-TLS encryption
-//! (`Encryption::Legacy`).
+//! size and over each transport (`Provider`). Latency is measured with one operation in flight, and
+//! throughput with many. `tcp` is measured in plaintext, with TLS, and with the custom encryption
+//! that older releases use instead of TLS (`Encryption::Legacy`).
 //!
 //! Every transport is measured in event-driven mode, which the servers use. Transports that support
 //! busy-polling are also measured in that mode, with each process pinned to its own core. All
@@ -29,7 +29,7 @@ use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Endpoint, Provider};
 use tenfour_report::units::ByteSize;
 use tenfour_types::WireEncryption;
 
-/// Size of each end's registered memory pool, which holds all buffers of the benchmark.
+/// Size of each process's registered memory pool, which holds all buffers of the benchmark.
 const POOL_BYTES: usize = 64 << 20;
 /// Maximum operation size, which is also the size of each registered region.
 const OPERATION_BYTES_MAX: u64 = 1 << 20;
@@ -207,7 +207,7 @@ fn variants_to_measure(provider: Provider, spin_us: u64) -> Vec<(Encryption, Pol
 }
 
 /// Returns the modes to measure. Busy-polling is skipped for TCP, which always blocks in the
-/// kernel, and if there are not two cores, one for each process.
+/// kernel. It is also skipped on a single core, because each process needs its own.
 fn poll_modes(provider: Provider, spin_us: u64) -> Vec<PollMode> {
     let core_count = std::thread::available_parallelism().map_or(1, usize::from);
     let busy_mode = PollMode::Busy(Duration::from_micros(spin_us));

@@ -1,14 +1,14 @@
-//! The peer process of `tenfour bench fabric`: echoes messages and WRITEs with immediate data, and
-//! grants access to its memory on request.
+//! The peer process of `tenfour bench fabric`. It echoes messages and WRITEs with immediate data,
+//! and grants access to its memory on request.
 //!
-//! A memory region is encoded as address (8 bytes), length (4) and key (8). First, each side sends
-//! a setup message with its writable region; the peer appends its readable region. Every later
-//! message starts with a type byte:
+//! A memory region is encoded as its address (8 bytes), length (4 bytes) and key (8 bytes). First,
+//! each side sends a setup message that describes its writable region. The peer's setup message
+//! also describes its readable region. Every later message starts with a type byte:
 //!
 //! - `PING`, then any bytes: echoed.
 //! - `NO_REPLY`, then any bytes: ignored.
 //! - `GRANT_REQUEST`, then a length (4 bytes): the peer replies with a writable region of that
-//!   length, and acknowledges the next WRITE with immediate by sending "done".
+//!   length. It acknowledges the next WRITE with immediate by sending "done".
 
 use super::{OPERATION_BYTES_MAX, open_domain};
 use anyhow::{Context, Result, bail};
@@ -21,7 +21,8 @@ use tenfour_types::WireEncryption;
 
 /// Environment variable that passes the shared key to the peer.
 pub(super) const KEY_ENV_VAR: &str = "TENFOUR_BENCH_KEY";
-/// Lifetime of memory grants; longer than any measurement.
+/// Lifetime of memory grants (permissions to access a buffer remotely). Longer than any
+/// measurement.
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(super) const PING: u8 = 0;
 pub(super) const NO_REPLY: u8 = 1;
@@ -161,7 +162,7 @@ impl Peer {
     }
 }
 
-/// Takes a buffer that is large enough for any operation from the domain's pool, and fills it so
+/// Allocates a buffer from the domain's pool, large enough for any operation. Fills the buffer so
 /// that its pages are resident.
 pub(super) async fn lease_region_buffer(domain: &Domain) -> Result<tenfour_rdma::Buffer> {
     let mut buffer = domain.pool().lease(OPERATION_BYTES_MAX as usize).await?;

@@ -1,5 +1,6 @@
-//! Measures `get_many` and `put_many`, and compares the servers' CPU time per object with that of
-//! unbatched requests over the native protocol.
+//! Measures batched requests (`get_many` and `put_many`) over tenfour's native RDMA protocol.
+//! Compares the servers' CPU time per object with that of unbatched requests over the same
+//! protocol.
 
 use super::{Bench, RdmaArguments, Row};
 use crate::load::{ObjectSet, Operation};
@@ -11,8 +12,8 @@ use tenfour_report::units::ByteSize;
 
 const BATCHED_OBJECT_SIZE_MAX: ByteSize = ByteSize(256 << 10);
 const BATCHES_IN_FLIGHT: usize = 2;
-/// `(batch size, concurrency of the unbatched GETs)` at which the performance goals in
-/// `CPU_RATIO_GOALS` apply.
+/// The goals in `CPU_RATIO_GOALS` apply only to this `(batch size, concurrency of the unbatched
+/// GETs)`.
 const GOAL_BATCH_SIZE_AND_CONCURRENCY: (u16, usize) = (256, 16);
 /// Performance goals for batched GETs: `(object size, highest acceptable ratio of batched to
 /// unbatched server CPU time per object)`.

@@ -1,12 +1,12 @@
-//! `tenfour bench rdma`: compares GET and PUT over the native protocol with HTTP, on every
-//! transport that a gateway serves.
+//! `tenfour bench rdma`: compares GET and PUT over tenfour's native protocol (S3 over RDMA) with
+//! HTTP, on every transport that a gateway serves.
 //!
 //! All transports store and read the same objects, so each transport also reads objects that the
 //! others stored. The transports take turns in short time slices, so that background load affects
 //! them equally. Compare the transports within one run; absolute results of different runs are not
 //! comparable.
 //!
-//! Every transport does the same work: an object's data is in memory before a PUT is timed, and a
+//! Every transport does the same work. An object's data is in memory before a PUT is timed, and a
 //! GET ends when the data is in memory and fully verified. Servers and clients are event-driven;
 //! nothing busy-polls.
 
@@ -61,12 +61,12 @@ pub struct RdmaArguments {
     /// transports take turns, one slice at a time.
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Measure only GETs, on a data set of this total size. The data set is first stored, and read
-    /// twice to fill the gateway's cache.
+    /// Measure only GETs, on a data set of this total size. The data set is first stored, and then
+    /// read twice to fill the gateway's cache.
     #[arg(long, value_name = "SIZE")]
     set: Option<ByteSize>,
     /// Measure random range reads of a single object of this size, such as 256MiB, through an SDK
-    /// object handle (with requests to the gateway, and with one-sided reads), and compare them
+    /// object handle. Covers both requests to the gateway and one-sided reads, and compares them
     /// with HTTP and memcpy. --sizes then sets the range lengths.
     #[arg(long, value_name = "SIZE", conflicts_with = "set")]
     open: Option<ByteSize>,
@@ -349,7 +349,7 @@ impl Row {
         seconds * 1e6 / self.measurement.successful_operation_count().max(1) as f64
     }
 
-    /// CPU microseconds per operation of the servers with this role.
+    /// CPU microseconds per operation, summed over the servers with this role.
     fn role_cpu_us(&self, role: &str) -> f64 {
         self.us_per_op(
             self.measurement

@@ -24,12 +24,12 @@ use tenfour_report::units::ByteSize;
 
 const OBJECT_KEY: &str = "bench/rdma/open";
 const VERIFIED_READS_PER_METHOD: usize = 64;
-/// Reading the clock costs a tenth of a small copy, so only one in this many copies is timed.
+/// Only one in this many memory copies is timed, because reading the clock costs a tenth as much as
+/// a small copy.
 const COPIES_PER_SAMPLE: u64 = 16;
 
 pub(super) struct OpenArguments<'a> {
     pub(super) object_size: ByteSize,
-    /// Lengths of the ranges.
     pub(super) sizes: &'a [ByteSize],
     /// Number of concurrent reads, for the methods that send requests.
     pub(super) in_flight: usize,

@@ -128,13 +128,13 @@ fn print_ratios_to_http(rows: &[Row], processes: &Processes) {
 struct LatencyBreakdown {
     /// Mean latency seen by the client.
     mean_us: f64,
-    /// Time to read or commit the manifest.
+    /// Time to read (GET) or commit (PUT) the object's metadata.
     metadata_us: f64,
     /// Time from the gateway's request to the nodes until the data is verified (GET) or the shards
     /// are durable (PUT).
     nodes_us: f64,
     /// For a PUT, the time to copy the data into the stripe and compute checksums and parity.
-    /// `None` for a GET, whose copy the gateway does not measure.
+    /// `None` for a GET, because the gateway does not time its copy.
     copy_us: Option<f64>,
     /// The part of `mean_us` that the other fields do not account for.
     other_us: f64,

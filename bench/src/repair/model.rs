@@ -17,8 +17,9 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, Level, NodeId};
 
-/// Number of stripes simulated for each placement group slot of the lost disk. Enough to spread the
-/// reads evenly over the surviving disks, ten of which are read for each stripe.
+/// Number of stripes simulated for each placement group that included the lost disk. Rebuilding one
+/// stripe reads only ten of the surviving disks, so it takes many stripes to spread the reads
+/// evenly.
 const SAMPLE_STRIPES: usize = 26;
 
 /// Cluster sizes and hardware for the model.
@@ -155,10 +156,10 @@ fn simulate_disk_loss(
         if let Some(destination_node) = map.node_of(slot_move.to) {
             *inbound_share_by_node.entry(destination_node).or_default() += data_share_per_slot;
         }
-        // Each node with a surviving shard reconstructs an equal share of the lost shards. For
-        // each, it reads one of the ten input shards locally, receives the other nine, and sends
-        // out the result. On average it also sends nine input shards to other such nodes, so ten in
-        // all.
+        // Each node with a surviving shard (a helper) reconstructs an equal share of the lost
+        // shards. For each lost shard, the helper reads one input shard locally, receives the other
+        // nine, and sends out the result. On average, it also sends nine input shards to other
+        // helpers, so it sends ten shards in all.
         let source_disks = surviving_disks(slot_move.group);
         let helper_share = data_share_per_slot / source_disks.len().max(1) as f64;
         for node in source_disks

@@ -1,5 +1,5 @@
-//! Measures the cluster configuration group (group 0), the cluster map and the leader's heartbeat
-//! handling as the number of disks grows.
+//! Measures how costs grow with the number of disks: the commands of the Raft group that holds the
+//! cluster configuration (group 0), the cluster map, and the leader's heartbeat handling.
 //!
 //! Nodes are simulated: they register, send heartbeats and lose disks through the same commands and
 //! messages as real nodes. Each node has a single disk. For a given number of disks, that is the
@@ -29,12 +29,16 @@ const COMMAND_REPEATS: usize = 9;
 /// Number of timed failure detector passes.
 const DETECTOR_REPEATS: usize = 21;
 /// Number of nodes that stop sending heartbeats. It equals the number of failures that a placement
-/// group tolerates. Before marking nodes out, the leader checks that every placement group keeps
-/// enough shards; with this count no group fails that check, so it has to visit them all.
+/// group tolerates.
+///
+/// Before marking nodes out, the leader checks that every placement group keeps enough shards. With
+/// this many silent nodes, no group fails the check, so the leader has to visit them all.
 const SILENT_NODE_COUNT: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
-/// Simulated leader uptimes at three points: all nodes have sent a heartbeat; the silent nodes are
-/// due to be marked down (unreachable); they are due to be marked out (their data is rebuilt
-/// elsewhere).
+/// Simulated leader uptimes at three points:
+///
+/// 1. All nodes have sent a heartbeat.
+/// 2. The silent nodes are due to be marked down (unreachable).
+/// 3. The silent nodes are due to be marked out (their data is rebuilt elsewhere).
 const UPTIME_ALL_REPORTED: Duration = Duration::from_secs(1);
 const UPTIME_MARKED_DOWN: Duration = Duration::from_secs(60);
 const UPTIME_MARKED_OUT: Duration = Duration::from_secs(1200);
@@ -95,7 +99,7 @@ fn time_measurement(label: &str, elapsed: Duration) -> Measurement {
     .with_noise_floor(NOISE_FLOOR_MS)
 }
 
-/// Runs `work` `repeats` times and returns the median duration.
+/// Runs `work` repeatedly, and returns the median of the durations that it reports.
 fn median_time(repeats: usize, mut work: impl FnMut() -> Result<Duration>) -> Result<Duration> {
     let mut times = (0..repeats).map(|_| work()).collect::<Result<Vec<_>>>()?;
     Ok(Duration::from_secs_f64(median_seconds(&mut times)))

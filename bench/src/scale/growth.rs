@@ -7,8 +7,8 @@ use tenfour_daemon::table;
 /// Number of sizes measured. Each is ten times the previous one.
 pub(super) const SIZE_COUNT: usize = 3;
 
-/// Allowed growth of a measurement for a tenfold increase in size. `Flat` alone applies to the
-/// whole range of sizes.
+/// Allowed growth of a measurement for each tenfold increase in size. The exception is `Flat`,
+/// which limits the growth over the whole range of sizes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum GrowthLimit {
     /// For a count that must stay constant. The 10% allowance covers variable-length integers that
@@ -20,9 +20,9 @@ pub(super) enum GrowthLimit {
     Constant,
     /// For a count that may grow linearly.
     Counted,
-    /// For the time of an operation whose work is linear. The limit is a factor of 30: 10 for the
-    /// work, times the 3 that `Constant` allows for cache effects. Quadratic work would grow by a
-    /// factor of 100.
+    /// For the time of an operation whose work is linear. The limit is a factor of 30: a factor of
+    /// 10 for the work, times a factor of 3 for cache effects, as in `Constant`. Quadratic work
+    /// would grow by a factor of 100.
     Proportional,
     /// For CPU time that may grow by at most 50% from the smallest size to the largest.
     Flat,
@@ -70,7 +70,7 @@ impl Measurement {
         }
     }
 
-    /// Sets a noise floor: the growth check treats smaller values as equal to it. A time of a few
+    /// Sets a noise floor: the growth check rounds smaller values up to it. A time of a few
     /// microseconds shows only that a small cluster fits in the CPU caches, not how much work was
     /// done.
     pub(super) fn with_noise_floor(self, floor: f64) -> Self {
@@ -88,7 +88,7 @@ struct Row {
 }
 
 impl Row {
-    /// Growth exponent: 0 is constant, 1 is linear.
+    /// An exponent of 0 means constant, and 1 means linear.
     fn exponent(&self) -> f64 {
         let [first_value, .., last_value] = self.values;
         if first_value <= 0.0 || last_value <= 0.0 {
@@ -166,7 +166,6 @@ impl ScalingTable {
         self.rows.len()
     }
 
-    /// Returns the labels of the rows that exceed their growth limit.
     pub(super) fn violations(&self) -> impl Iterator<Item = &str> {
         self.rows
             .iter()

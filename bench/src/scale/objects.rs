@@ -22,7 +22,6 @@ use tenfour_types::{
 
 pub(super) const BUCKET: BucketId = BucketId(1);
 pub(super) const PLACEMENT_GROUP_COUNT: u64 = 64;
-/// Objects that share a stripe.
 pub(super) const OBJECTS_PER_STRIPE: u64 = 10;
 const LEASE: LeaseId = LeaseId(1);
 const OBJECT_BYTES: u32 = 100 << 10;
@@ -166,9 +165,9 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
     }
 }
 
-/// Stores objects `start..end`. Then advances the lease's watermark past those commands, as a
-/// gateway does once it will not retry them, so that the group discards their stored replies.
-/// Returns the time spent applying the commands.
+/// Stores objects `start..end`. Then reports that these commands will not be retried (advances the
+/// watermark), as a gateway does, so that the group discards their stored replies. Returns the time
+/// spent applying the commands.
 pub(super) fn store_objects(group: &mut ObjectGroup, start: u64, end: u64) -> Result<Duration> {
     let commands = (start..end).map(put_command).collect::<Result<Vec<_>>>()?;
     let watermark = Watermark {

@@ -24,19 +24,19 @@ const OPEN_REPEATS: usize = 3;
 const LOOKUP_COUNT: u64 = 500;
 /// Number of pages read per kind of listing.
 const PAGES_PER_LISTING: u32 = 25;
-/// How many keys before the end of the bucket the listing of the "last" page starts. Slightly more
-/// than a page, so that the page is always full.
+/// The listing of the "last" page starts this many keys before the end of the bucket. That is
+/// slightly more than a page, so that the page is always full.
 const LAST_PAGE_KEYS: u64 = LIST_KEYS_MAX as u64 + 50;
 
-/// Table rows read for each stripe found: its entry in the stripe index (stripes by placement
-/// group), and the stripe's own row.
+/// Table rows read for each stripe found: the stripe's own row, and its entry in the stripe index,
+/// which lists stripes by placement group.
 const ROWS_PER_STRIPE: u64 = 2;
 /// Allowance for other rows read per page, such as the row that says whether the stripe index is
 /// complete and the row that ends the scan.
 const EXTRA_ROWS_PER_PAGE: u64 = 4;
-/// Noise floor for the time per stripe, set to the minimum time to read a row from disk. Without
-/// it, a small metadata group whose stripe rows are still in memory would be ten times faster, and
-/// the difference would count as growth.
+/// Noise floor for the time per stripe: the growth check rounds smaller times up to it. It is the
+/// minimum time to read a row from disk. Without the floor, a small metadata group whose stripe
+/// rows are still in memory would be ten times faster, and the difference would count as growth.
 const ROW_READ_FLOOR_US: f64 = 20.0;
 
 /// Options of the hidden command `bench scale-reader`, which `bench scale` runs as a child process.

@@ -209,9 +209,9 @@ fn bucket_name(user_number: u64, bucket_number: u64) -> Result<BucketName> {
     ))?)
 }
 
-/// Returns a policy for a user's first bucket that denies GetObject if `denies_get`, and
-/// DeleteObject otherwise. `principal_json_prefix` is either empty, or the `Principal` element followed by a
-/// comma.
+/// Returns a policy for a user's first bucket. The policy denies GetObject if `denies_get` is set,
+/// and DeleteObject otherwise. `principal_json_prefix` is either empty, or the `Principal` element
+/// followed by a comma.
 fn build_policy(user_number: u64, denies_get: bool, principal_json_prefix: &str) -> Result<String> {
     let (action, bucket) = (
         if denies_get {
@@ -407,7 +407,7 @@ fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement
     ))
 }
 
-/// Returns a backup's catalogue and the snapshot of each group.
+/// Backs up the metadata. Returns the backup's catalogue, and the snapshot of each metadata group.
 async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
     let (mut catalogue_entries, mut snapshots) = (Vec::new(), Vec::new());
     for mut export in metadata.export_all().await? {

@@ -12,7 +12,6 @@ use tokio::task::JoinSet;
 /// The keys and sizes of a checkpoint.
 #[derive(Clone, Debug)]
 pub(super) struct Checkpoint {
-    /// Prefix of all keys.
     pub(super) prefix: String,
     /// Size of each rank's state.
     pub(super) bytes_per_rank: u64,

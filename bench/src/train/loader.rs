@@ -1,7 +1,7 @@
 //! The data loader: workers that prefetch whole batches for a GPU, like PyTorch's `DataLoader`.
 //!
 //! The GPU takes batches from the workers round-robin, so a slow worker delays the others. A timer
-//! simulates the GPU: each batch takes the configured step time, and the GPU can accept the next
+//! simulates the GPU. Each batch takes the configured step time, and the GPU can accept the next
 //! batch while it computes the current one.
 
 use super::read::{ObjectCursor, read_image_batch};
@@ -56,7 +56,7 @@ impl TrainingPlan {
         )
     }
 
-    /// Assigns tar shards to workers, in order.
+    /// Assigns the data set's shards (tar archives of images) to workers, in order.
     pub(super) fn assign_shards_in_order(
         &self,
         data_set: &DataSet,
@@ -72,7 +72,7 @@ impl TrainingPlan {
     }
 }
 
-/// Distributes `objects` round-robin, `chunk_size` at a time.
+/// Returns each worker's objects. Workers take turns receiving `chunk_size` objects.
 fn distribute(objects: &[Object], chunk_size: usize, worker_count: usize) -> Vec<Vec<Object>> {
     let mut assignments = vec![Vec::new(); worker_count.max(1)];
     for (index, chunk) in objects.chunks(chunk_size.max(1)).enumerate() {

@@ -1,11 +1,14 @@
 //! `tenfour bench train`: simulates ML training workloads against any S3 endpoint, and over RDMA.
 //!
-//! There are four workloads:
-//! - an epoch over images stored as small objects, in shuffled order, with one GET per image and,
-//!   over RDMA, with one `get_many` per batch;
+//! There are four kinds of workload:
+//! - an epoch (one pass over all images) in shuffled order, with each image stored as a small
+//!   object;
 //! - an epoch over the same images in tar archives;
-//! - a multi-rank checkpoint, saved and read back;
+//! - a checkpoint that several ranks (training processes) save and read back;
 //! - several tenants that do all of the above concurrently.
+//!
+//! The shuffled epoch sends one GET per image. Over RDMA, it runs a second time with one `get_many`
+//! call per batch.
 //!
 //! As in ML tools, the tar archives are called shards. They are unrelated to erasure-coded shards.
 //!
@@ -56,7 +59,7 @@ pub struct TrainArguments {
     /// Number of images in the data set. The data set stays in the bucket, and later runs reuse it.
     #[arg(long, value_name = "COUNT", default_value_t = 4000, value_parser = value_parser!(u32).range(1..))]
     images: u32,
-    /// Average image size. Sizes range from 50% to 150% of it.
+    /// Average image size. Individual sizes range from 50% to 150% of this value.
     #[arg(long, value_name = "SIZE", default_value = "100KiB")]
     image_size: ByteSize,
     /// Approximate size of the tar shards that hold the same images.
@@ -74,7 +77,8 @@ pub struct TrainArguments {
     /// Images per batch.
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = value_parser!(u32).range(1..))]
     batch: u32,
-    /// Simulated GPU time per batch. Use 0 to measure the store's maximum image rate.
+    /// Simulated GPU time per batch. Use 0 to measure the maximum rate at which the store can
+    /// deliver images.
     #[arg(long, value_name = "TIME", default_value = "20ms")]
     step: Period,
     /// Number of ranks (training processes) that save a checkpoint concurrently; 0 skips the
@@ -87,8 +91,8 @@ pub struct TrainArguments {
     /// Checkpoint part size, at least 5MiB. The checkpoint is read back in ranges of the same size.
     #[arg(long, value_name = "SIZE", default_value = "16MiB")]
     part: ByteSize,
-    /// Number of concurrent tenants; 0 skips this workload. Each has two workers that read images,
-    /// one that reads shards, and one that saves and reads back checkpoints.
+    /// Number of concurrent tenants; 0 skips the tenant workload. Each tenant has four workers: two
+    /// read images, one reads tar shards, and one saves and reads back checkpoints.
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = value_parser!(u16).range(..=1024))]
     tenants: u16,
     /// Duration of the tenant workload, in seconds.
@@ -168,7 +172,7 @@ impl TrainArguments {
         (self.batch as usize <= BATCH_ITEMS_MAX && size <= BATCH_SIZE_MAX).then_some(size)
     }
 
-    /// Maximum buffer size of a worker.
+    /// Size of the largest buffer that a worker needs in any workload.
     fn max_buffer_size(&self) -> ByteSize {
         self.part
             .min(self.checkpoint)
@@ -413,7 +417,8 @@ impl Bench<'_> {
         }
     }
 
-    /// Returns the gateways' cache hit counter, if available.
+    /// Returns the total number of cache hits on all gateways, or `None` if the gateways do not
+    /// report it.
     async fn cache_hits(&self) -> Result<Option<u64>> {
         Ok(self
             .gateway

@@ -12,16 +12,17 @@ use tenfour_daemon::table;
 /// One row of the results table.
 pub(super) struct Row {
     pub(super) workload: Workload,
-    /// Name of the transport.
     pub(super) transport: String,
     /// Number of images for an epoch workload; number of requests for the other workloads.
     pub(super) operation_count: u64,
-    /// The requests whose latency is reported: normally all. For the tenant workload, only the
-    /// image GETs of the tenant with the highest p99.
+    /// Statistics from which the latency percentiles are computed. They normally cover all
+    /// requests. For the tenant workload, they cover only the image GETs of the tenant with the
+    /// highest p99.
     pub(super) latency_stats: RequestStats,
     pub(super) bytes: u64,
     pub(super) cost: Cost,
-    /// Set only for epochs with a non-zero step time.
+    /// Time that the simulated GPU spent waiting for data. Set only for epoch workloads with a
+    /// non-zero `--step`.
     pub(super) gpu_idle_time: Option<Duration>,
     /// Number of image GETs served from the gateways' cache, if known.
     pub(super) cache_hits: Option<u64>,

@@ -1,5 +1,5 @@
-//! The training data set: images whose sizes and contents are derived from a seed, stored both as
-//! individual objects and in tar shards.
+//! The training data set: images whose sizes and contents are derived from a seed. Each image is
+//! stored twice: as an individual object, and in a tar archive (a "shard", as ML tools call it).
 
 use super::shard::{TarMember, member_bytes, shard_bytes};
 use rand::rngs::StdRng;
@@ -21,13 +21,13 @@ pub(super) struct DataSet {
     seed: u64,
     prefix: String,
     image_sizes: Vec<u64>,
-    /// The range of image numbers in each tar shard.
+    /// The range of image numbers in each tar shard (a tar archive of images).
     shards: Vec<Range<usize>>,
 }
 
 impl DataSet {
-    /// Creates the data set. Image sizes range from 50% to 150% of `image_size`, and each tar shard
-    /// holds about `shard_size` bytes.
+    /// Creates the data set. Image sizes range from 50% to 150% of the given average, and each tar
+    /// shard holds about `shard_size` bytes.
     pub(super) fn new(
         seed: u64,
         image_count: usize,
@@ -86,13 +86,11 @@ impl DataSet {
         }
     }
 
-    /// The content of an image.
     pub(super) fn image_content(&self, number: usize) -> Pattern {
         let bytes = self.image_sizes.get(number).copied().unwrap_or(0);
         Pattern::new(self.seed.rotate_left(32) ^ number as u64, bytes)
     }
 
-    /// Returns the images in a shard.
     pub(super) fn tar_members(&self, shard_number: usize) -> Vec<TarMember> {
         let images = self.shards.get(shard_number).cloned().unwrap_or_default();
         images

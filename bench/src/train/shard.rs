@@ -1,4 +1,5 @@
-//! Tar shards of images: built in memory, and verified incrementally as they are received.
+//! Tar archives of images, called shards as in ML tools. They are built in memory, and verified
+//! incrementally as they are received.
 
 use anyhow::{Result, ensure};
 use std::collections::VecDeque;

@@ -13,7 +13,7 @@ const IMAGE_CONCURRENCY: usize = 16;
 /// Lower than `IMAGE_CONCURRENCY`, because each tar shard is built entirely in memory.
 const SHARD_CONCURRENCY: usize = 2;
 
-/// Uploads the missing objects, and returns their number.
+/// Uploads the objects that are missing or have the wrong size. Returns how many it uploaded.
 pub(super) async fn upload_missing_objects(data_set: &DataSet, bucket: &S3) -> Result<usize> {
     let existing_sizes = list_object_sizes(bucket, data_set.prefix()).await?;
     let is_missing = |object: &Object| {

@@ -1,5 +1,6 @@
 //! The multi-tenant workload. Each tenant has its own connections and checkpoints. All tenants run
-//! the same mix of jobs, so that their latencies can be compared.
+//! the same mix of jobs, so that their latencies can be compared. A shard here is a tar archive of
+//! images.
 
 use super::checkpoint::Checkpoint;
 use super::read::ObjectCursor;
@@ -16,9 +17,7 @@ use tokio::task::JoinSet;
 enum Job {
     /// Reads images, one at a time.
     Images,
-    /// Reads shards.
     Shards,
-    /// Saves checkpoints, and reads each back.
     Checkpoints,
 }
 
@@ -32,7 +31,7 @@ pub(super) struct TenantStats {
     pub(super) other_requests: RequestStats,
 }
 
-/// Runs one tenant for each element of `transports` (that tenant's own connection), for `duration`.
+/// Runs all tenants concurrently for `duration`. `transports` holds one connection per tenant.
 pub(super) async fn run(
     data_set: &Arc<DataSet>,
     checkpoint: &Checkpoint,

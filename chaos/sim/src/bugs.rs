@@ -1,7 +1,6 @@
 //! `tenfour-sim bugs`: checks that the simulation detects the deliberately planted bugs
-//! (`types/src/bugs.rs`). For each bug, the simulation runs with the bug enabled and with
-//! successive seeds, until the expected invariant is violated. The same seed must then pass with
-//! the bug disabled.
+//! (`types/src/bugs.rs`). For each bug, the command enables the bug and tries successive seeds
+//! until a run violates the expected invariant. The same seed must then pass with the bug disabled.
 
 use crate::Arguments;
 use crate::kernel::host::{CpuList, disable_aslr};
@@ -15,7 +14,8 @@ use tempfile::NamedTempFile;
 use tenfour_types::bugs::{ARE_COMPILED_IN, Bug};
 
 /// A bug, the simulator options that trigger it, and the violations that count as detecting it.
-/// Each violation is an invariant id or [`CORRUPTION_LOG`].
+/// Each violation is either [`CORRUPTION_LOG`] or the id of an invariant in `docs/TESTING.md`, such
+/// as I2.
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
 /// Part of the message that a gateway logs when data was corrupted after it was read from disk.
@@ -41,8 +41,8 @@ const SCENARIOS: [BugScenario; 22] = [
         "--plain --load-s 1 --faults flip-bits@4:300+10,flip-bits@5:400+10,flip-bits@6:500+10",
         &["I3", "I7"],
     ),
-    // A replica is partitioned from the other replicas, and restarted gateways query that replica
-    // first.
+    // A metadata replica is partitioned from the other replicas, and restarted gateways query that
+    // replica first.
     (
         Bug::FollowerRead,
         "--plain --load-s 1.5 --bytes-max 10KiB --faults no-metadata@1:300+1100",
@@ -70,8 +70,8 @@ const SCENARIOS: [BugScenario; 22] = [
          no-metadata@18:500+2300",
         &["I5", "I7"],
     ),
-    // A commit is delayed as in the previous scenario, and most of a placement group's shards move
-    // in the meantime.
+    // A commit is delayed as in the previous scenario. Meanwhile, most of a placement group's
+    // shards move to other nodes.
     (
         Bug::NoEpochCheck,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --nodes 24 \
@@ -79,8 +79,9 @@ const SCENARIOS: [BugScenario; 22] = [
          no-metadata@28:500+2300,drain@4:520+3000,drain@5:520+3000,drain@6:520+3000,drain@7:520+3000,drain@8:520+3000,drain@9:520+3000,drain@10:520+3000,drain@11:520+3000,drain@12:520+3000,drain@13:520+3000",
         &["I5", "I7"],
     ),
-    // Shards that were written to substitute disks while their nodes were down move back to their
-    // assigned disks. The move is so slow that it overlaps a garbage collection scan.
+    // While some nodes are down, their shards are written to substitute disks. Afterwards, the
+    // shards move back to their assigned disks. That move is so slow that it overlaps a garbage
+    // collection scan.
     (
         Bug::VerifiedCopyNotPinned,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --faults \
@@ -104,7 +105,7 @@ const SCENARIOS: [BugScenario; 22] = [
         "--load-s 1 --bytes-max 10KiB --clients 4 --faults none",
         &["I2"],
     ),
-    // An expired object is overwritten after the lifecycle scan has found it, but before lifecycle
+    // An expired object is overwritten after the lifecycle scan has found it, but before the scan
     // deletes it.
     (
         Bug::ExpireByKey,
@@ -123,8 +124,8 @@ const SCENARIOS: [BugScenario; 22] = [
         "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none",
         &["I12"],
     ),
-    // A replica's Raft core tasks panic, but the replica keeps sending heartbeats, which keeps the
-    // other replicas from electing a new leader.
+    // A replica's Raft core tasks panic, but the replica keeps sending heartbeats. The other
+    // replicas therefore do not elect a new leader.
     (
         Bug::DeadRaftCoreIgnored,
         "--plain --load-s 1 --bytes-max 10KiB --clients 1 --faults raft-panic@2:300+0",
@@ -155,8 +156,8 @@ const SCENARIOS: [BugScenario; 22] = [
         "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
         &["I12"],
     ),
-    // Most stored bytes belong to objects that are read directly from the nodes, so the bit flips
-    // are likely to hit those objects.
+    // Most stored bytes belong to objects that the client reads directly from the nodes, bypassing
+    // the gateway. The bit flips are therefore likely to hit those objects.
     (
         Bug::DirectReadUnverified,
         "--plain --direct-reads --load-s 1.5 --bytes-max 10KiB --clients 1 --faults \
@@ -164,7 +165,7 @@ const SCENARIOS: [BugScenario; 22] = [
         &["I3"],
     ),
     // Nodes are paused while requests for direct reads are queued in their sockets. Once resumed,
-    // the nodes write to the client's memory after its read call has returned.
+    // the nodes write to the client's memory, although the client's read call has already returned.
     (
         Bug::DirectGrantNotRevoked,
         "--plain --direct-reads --load-s 1.5 --bytes-max 10KiB --clients 1 --faults \
@@ -290,8 +291,8 @@ fn find_failing_seed(
     Ok(None)
 }
 
-/// Runs one seed. With `fail_on_corruption_log`, a gateway's corruption message counts as a
-/// violation.
+/// Runs one seed. If `fail_on_corruption_log` is set, the run also fails if a gateway logs
+/// `CORRUPTION_LOG`.
 fn run_seed(arguments: &Arguments, seed: u64, fail_on_corruption_log: bool) -> Result<SeedOutcome> {
     if !fail_on_corruption_log {
         return SeedProcess::start(arguments, seed, None)?.wait();

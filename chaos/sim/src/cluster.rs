@@ -1,6 +1,6 @@
 //! A cluster of the real servers on simulated machines. Each server starts from its configuration
-//! file, as `tenfour meta`, `node` and `gateway` do. A server that exits is restarted, as it would
-//! be under a supervisor.
+//! file, as it does under `tenfour meta`, `tenfour node` or `tenfour gateway`. A server that exits
+//! is restarted, as it would be under a supervisor.
 
 use crate::kernel::{self, Machine};
 use anyhow::{Result, bail};
@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep};
 
 /// The port on which every server listens.
 const PORT: u16 = 9000;
-/// The port on which gateways serve native clients. With direct reads, nodes listen on it too.
+/// The port on which gateways serve clients of the native (non-S3) protocol. Nodes listen on it too
+/// if clients may read directly from them.
 const RDMA_PORT: u16 = 9100;
 /// File with the `[cluster]` section that all configurations share.
 const CLUSTER_SECTION_FILE: &str = "/common/cluster.toml";
@@ -188,7 +189,7 @@ impl Cluster {
             .count()
     }
 
-    /// Returns the gateways' S3 endpoints.
+    /// Returns the URL of each gateway's S3 endpoint.
     pub fn endpoints(&self) -> Vec<String> {
         self.machines_with_role(Role::Gateway)
             .map(|machine| format!("http://{}", socket_address(machine, PORT)))
@@ -222,8 +223,8 @@ impl Cluster {
         Ok(config::read::<CommonConfig>(Path::new(CLUSTER_SECTION_FILE))?.cluster)
     }
 
-    /// Marks a machine as deliberately stopped, so that it is not restarted until
-    /// [`Cluster::start_server`].
+    /// Marks a machine as deliberately stopped, so that `supervise` does not restart its server.
+    /// [`Cluster::start_server`] clears the mark.
     pub fn mark_stopped(&self, machine: Machine) {
         self.stopped_machines.borrow_mut().insert(machine);
         self.pending_restarts.borrow_mut().remove(&machine);

@@ -154,7 +154,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         SimFaultKind::Clock => {
             let hour_ns = Duration::from_secs(3600).as_nanos() as i64;
             let skew_ns = (fault.parameter as i64) % hour_ns;
-            // The clock runs at between half and twice the normal speed (1024).
+            // The clock runs at half to twice the normal speed. 1024 is the normal speed.
             faults::set_clock(machine, skew_ns, 512 + (fault.parameter >> 32) % 1536);
             sleep(fault.duration).await;
             faults::set_clock(machine, 0, 1024);
@@ -185,8 +185,8 @@ async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
     }
 }
 
-/// Splits a metadata group and waits for the split to complete. The split may not complete until
-/// all other faults have ended.
+/// Splits the metadata group that `random_value` selects, and waits for the split to complete. That
+/// can take until all other faults have ended.
 async fn split_group(metadata: &Metadata, random_value: u64) {
     let groups = metadata.index_groups();
     let Some(group) = groups

@@ -5,7 +5,7 @@
 //!
 //! Start reading at the module `run`, which runs one seed. `cluster` starts the servers, `plan`
 //! generates the fault schedule, and `inject` applies the schedule. `world` spawns the child
-//! process for a seed and contains its entry point.
+//! process for a seed, and also holds the child's entry point.
 //!
 //! On architectures other than x86-64 the crate is empty, because the simulated kernel does not
 //! support them.

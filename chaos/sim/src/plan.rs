@@ -2,9 +2,9 @@
 //! budget, which is the set of concurrent faults that the store must survive.
 //!
 //! At any time, faults affect at most [`FAULTY_NODES_MAX`] nodes, a minority of the metadata
-//! replicas, and all but one of the gateways. All faults end by the time the client load ends;
-//! after that, all data must be served again. In a [small](is_small) cluster, faults affect only
-//! one node at a time.
+//! replicas, and all but one of the gateways. In a [small](is_small_cluster) cluster, they affect
+//! only one node at a time. All faults end by the time the client load ends. After that, all data
+//! must be served again.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{Machine, Random};
@@ -19,7 +19,8 @@ use tenfour_chaos::schedule::is_small_cluster;
 /// Equal to the number of parity shards: up to 4 of a stripe's 14 shards may be unavailable.
 pub const FAULTY_NODES_MAX: usize = 4;
 /// Maximum number of nodes that lose data in one run. The limit is below the number of parity
-/// shards (4), because a node may receive two shards of a stripe while other nodes are down.
+/// shards (4), because one node may hold two shards of a stripe: its own, and one that was meant
+/// for a node that was down.
 const DATA_LOSS_NODES_MAX: usize = 2;
 /// Duration of the load before the first fault.
 const WARM_UP_DURATION: Duration = Duration::from_millis(300);
@@ -67,7 +68,7 @@ pub enum SimFaultKind {
     /// Start draining a node, then put it back in service.
     Drain,
     /// Split a metadata group. Injected only if named in `--faults`, so that existing seeds keep
-    /// producing the same default faults.
+    /// their default fault schedules.
     Split,
     /// Move a metadata group to a spare replica, which is added as the last machine. This kind and
     /// the kinds below are injected only if named in `--faults`.
@@ -103,7 +104,7 @@ impl SimFaultKind {
     /// Returns how long a machine still counts as faulty after the fault has ended.
     fn recovery_time(self) -> Duration {
         match self {
-            // If the rolled-back replica was the leader, it gets its lost log entries back only
+            // If the rolled-back replica was the leader, it recovers its lost log entries only
             // after a new election.
             Self::Rollback => 5 * RECOVERY_TIME,
             Self::RaftPanic => PANIC_RESTART_TIME + RECOVERY_TIME,
@@ -334,9 +335,9 @@ fn is_within_budget(
         return false;
     }
     let is_small = is_small_cluster(cluster.machines_with_role(Role::Node).count());
-    // A fault can displace shards, so that they are written to substitute nodes. In a small
-    // cluster, one node may then hold more shards of a stripe than the stripe can lose. So allow no
-    // data loss after such a fault.
+    // A fault can displace shards: they are written to substitute nodes instead of their assigned
+    // ones. In a small cluster, one node may then hold more shards of a stripe than the stripe can
+    // lose. So allow no data loss after such a fault.
     let may_displace_shards = |fault: &Fault| {
         cluster.role(fault.machine) != Role::Meta || fault.kind == SimFaultKind::Blackout
     };
@@ -353,9 +354,9 @@ fn is_within_budget(
     let max_faulty_machines = match role {
         Role::Node if is_small => 1,
         Role::Node => FAULTY_NODES_MAX,
-        // With a single replica or gateway, its limit is 0. `max(1)` below raises it to 1, which
-        // lets the only replica or gateway fail too. The cluster is then unavailable until that
-        // machine recovers.
+        // If there is only one replica or one gateway, the limit for that role is 0. `max(1)` below
+        // raises the limit to 1, so that this machine can fail too. The cluster is then unavailable
+        // until the machine recovers.
         Role::Meta => (cluster.voter_count() - 1) / 2,
         Role::Gateway => machines_in_role - 1,
     };

@@ -1,4 +1,5 @@
-//! Multi-step faults of metadata replicas: rollbacks, group moves, and Raft core panics.
+//! Faults of metadata replicas that take several steps: rolling a replica back to an old snapshot,
+//! moving a metadata group, and making a replica's Raft core tasks panic.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{self, Machine, faults};
@@ -75,8 +76,8 @@ pub async fn panic_raft_cores(cluster: &Cluster, machine: Machine) -> Result<()>
     Ok(())
 }
 
-/// Moves a metadata group to a replica that does not host it, and waits for the move to finish.
-/// Does nothing if another move is in progress.
+/// Moves the metadata group that `random_value` selects to a replica that does not host it, and
+/// waits for the move to finish. Does nothing if another move is in progress.
 pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u64) -> Result<()> {
     let (groups, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
     let group = *groups

@@ -168,8 +168,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let faults = plan_faults(seed, options.load_duration, &options.fault_spec, &cluster);
     let injection_errors = inject_faults(&cluster, &metadata, &faults, load_start).await;
     workers.join_all().await;
-    // Wait for permission changes in flight. Otherwise, gateways could already enforce a change
-    // that the history has not recorded yet.
+    // Wait for the permission changes in flight. Otherwise, gateways could already enforce a change
+    // that is not in the history yet.
     permission_tasks.join_all().await;
     let handle_reports = handle_tasks.join_all().await;
     kernel::trace_message("all faults have ended; reading everything back");
@@ -181,7 +181,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         history.extend(expiry::possible_expirations(&history, are_clocks_correct));
         checks::check(&history)
     };
-    // Write before reading, so that the overwritten data is garbage-collected during the reads.
+    // Write before reading, so that garbage collection of the overwritten data runs during the
+    // reads.
     let mut violations = write_all(&endpoints, &journal, seed).await;
     violations.extend(read_all(&endpoints, &journal, seed).await.1);
     violations.extend(check_history());
@@ -197,8 +198,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             .iter()
             .map(|error| Violation::new("I7", format!("{error:#}"))),
     );
-    // Skip the convergence checks after a violation: lost data cannot be repaired, so the wait
-    // would only time out.
+    // Wait for repair and garbage collection (convergence) only if there is no violation so far.
+    // Lost data cannot be repaired, so the wait would only time out.
     if violations.is_empty() {
         kernel::trace_message("everything was read back; waiting for all stripes to be intact");
         lifecycle_day_task.abort_all();
@@ -225,8 +226,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let history = journal.records();
     let mut panics = std::mem::take(&mut *PANICS.lock().unwrap_or_else(PoisonError::into_inner));
     let mut server_exits = std::mem::take(&mut *server_exits.borrow_mut());
-    // An injected Raft panic is expected, and so is the single replica exit that it causes. Report
-    // neither.
+    // An injected Raft panic is expected, and so is the one replica exit that it causes. Do not
+    // report either of them.
     panics.retain(|text| !text.ends_with(RAFT_PANIC_FILE));
     for fault in faults
         .iter()
@@ -258,13 +259,13 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     })
 }
 
-/// Waits for the cluster to converge, calls `read_back` once more, stops the cluster, and compares
-/// its disks with the metadata.
+/// Waits for repair and garbage collection to finish, calls `read_back` once more, stops the
+/// cluster, and compares its disks with the metadata.
 ///
 /// A corrupted disk may have lost tombstones from its segment files. The deleted shards are then
-/// still on disk but not in the node's index, so they are never garbage-collected. In that case
-/// this function deletes the nodes' indexes and restarts the cluster. The rebuilt indexes include
-/// those shards, which are then collected, and the checks are repeated once.
+/// still on disk, but not in the node's shard index, so they are never garbage-collected. In that
+/// case, this function deletes the nodes' indexes, restarts the cluster, and repeats the checks
+/// once. The rebuilt indexes include those shards, so they are collected.
 async fn verify_after_convergence(
     cluster: &Cluster,
     meta_replica_count: usize,

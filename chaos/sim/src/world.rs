@@ -1,5 +1,5 @@
-//! The child process that runs one seed: how the parent spawns it and reads its result, and the
-//! child's entry point.
+//! Each seed runs in its own child process. This module has both sides: the parent's code that
+//! spawns the child and reads its result, and the child's entry point.
 
 use crate::Arguments;
 use crate::cluster::ClusterSize;
@@ -16,13 +16,13 @@ use std::time::Duration;
 use tenfour_chaos::load::history::{Outcome as OperationOutcome, Record};
 use tenfour_types::bugs::ENV_VAR;
 
-/// Prefix of the output line with the hash of all simulated system calls, which is used to check
-/// determinism.
+/// Prefix of the child's output line that holds the digest of all simulated system calls. The
+/// parent compares these digests to check determinism.
 const DIGEST_PREFIX: &str = "digest ";
-/// (base, factor): a run's CPU time limit is base + factor * load duration. A run that exceeds the
-/// limit is considered stuck.
+/// A run's CPU time limit is `base + factor * load duration`. A run that exceeds the limit is
+/// considered stuck.
 const CPU_TIME_BASE_AND_LOAD_FACTOR: (Duration, u32) = (Duration::from_secs(60), 60);
-/// Maximum number of history records printed per key.
+/// Maximum number of operations that are printed from the history of one key.
 const PRINTED_RECORDS_MAX: usize = 40;
 
 /// The parent's handle to the process that runs a seed.
@@ -35,7 +35,7 @@ pub struct SeedProcess {
 pub struct SeedOutcome {
     /// Human-readable report: one line, plus details of any violations.
     pub text: String,
-    /// The number of simulated system calls and their hash, as printed by the child. Two runs of
+    /// The number of simulated system calls and their digest, as printed by the child. Two runs of
     /// one seed must print the same value.
     pub digest: String,
     /// Whether all invariants held.
@@ -150,10 +150,12 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         CPU_TIME_BASE_AND_LOAD_FACTOR.0 + options.load_duration * CPU_TIME_BASE_AND_LOAD_FACTOR.1,
     );
     tenfour_daemon::log::init("info")?;
-    // Initialise AWS-LC's random number generator before the simulation starts. Otherwise it would
-    // initialise itself on first use, under a process-wide lock that a killed machine would never
-    // release. Its output differs between runs, but is used only for fixed-length TLS key shares,
-    // so runs stay deterministic.
+    // Initialise AWS-LC's random number generator before the simulation starts. Otherwise, it would
+    // initialise itself on first use under a process-wide lock, and a machine killed at that moment
+    // would never release the lock.
+    //
+    // The generator's output differs between runs. Runs stay deterministic, because that output is
+    // used only for fixed-length TLS key shares.
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::init(seed).map_err(anyhow::Error::msg)?;
     let result = run_seed(seed, &options);

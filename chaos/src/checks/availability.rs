@@ -20,18 +20,17 @@ use tokio::time::{Instant, sleep};
 
 /// Time after the last fault within which all requests must be served again.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Each request of the final read and write passes is retried for at least this long, even if the
-/// deadline of the whole pass has expired.
+/// Once the faults have ended, `read_all` and `write_all` each make a final pass over the
+/// endpoints. Each request of a pass is retried for at least this long, even if the deadline of the
+/// whole pass has expired.
 const REQUEST_RETRY_TIME_MIN: Duration = Duration::from_secs(10);
-/// Time after a fault during which the affected process may still fail requests. This time allows
-/// for the supervisor's backoff: if a process exits twice, its restart is delayed by several
-/// seconds.
+/// Time after a fault during which the affected process may still fail requests. It covers the
+/// supervisor's backoff, which delays the restart by several seconds if a process exits twice.
 const RESTART_GRACE_US: u64 = 25_000_000;
-/// Like `RESTART_GRACE_US`, for `FaultKind::StopGateway`: the gateway is restarted to arm a
-/// failpoint, and then exits again when it reaches the failpoint.
+/// Like `RESTART_GRACE_US`, but for `FaultKind::StopGateway`, which restarts the gateway twice:
+/// once to arm a failpoint, and again after the gateway has exited at that failpoint.
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
-/// Time after a fault that exceeds the fault budget, during which any gateway may still fail
-/// requests.
+/// If a fault exceeds the fault budget, any gateway may fail requests for this long afterwards.
 const OUTAGE_GRACE_US: u64 = 40_000_000;
 /// Clients with this id or higher are exempt from the availability check: they either connect
 /// through the fault-injecting proxy or are not part of the load.
@@ -42,8 +41,8 @@ const FIRST_WRITER_ID: u16 = 1500;
 /// Delay between retries in the final passes.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Finds the request failures that no fault explains. If there are any, returns one violation that
-/// gives their number and describes the first.
+/// Finds the failed requests that no fault explains. If there are any, returns one violation that
+/// says how many failed and describes the first.
 pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
     let is_failure = |record: &&Record| {
         record.client < FIRST_EXEMPT_CLIENT_ID

@@ -24,9 +24,9 @@ use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
 
-/// A node's garbage collection pass count must grow by this much to prove that a complete new pass
-/// has run. The first increment may come from a pass that had finished but was not reported yet.
-/// The second may come from a pass that was already in progress.
+/// A node's count of garbage collection passes must grow by this much to prove that a complete new
+/// pass has run. The first increment may come from a pass that had finished but was not reported
+/// yet. The second may come from a pass that was already in progress.
 const GC_COUNT_INCREASE_FOR_NEW_PASS: u64 = 3;
 /// Time after the last fault within which every stripe must have all 14 shards again.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
@@ -51,7 +51,8 @@ impl StripeTable {
     }
 }
 
-/// The result of waiting for a cluster to converge.
+/// The result of waiting for a cluster to converge, that is, to finish repair and garbage
+/// collection.
 pub struct Convergence {
     /// The final stripe table, or the error that prevented reading it.
     pub stripe_table: Result<StripeTable>,

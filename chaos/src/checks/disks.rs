@@ -1,8 +1,9 @@
-//! Compares the disks with the metadata after all processes have stopped: every live stripe must
-//! have its 14 shards (I5), and no other shard may take up space (I6).
+//! Compares the disks with the metadata after all processes have stopped. Every live stripe must
+//! have all its shards (invariant I5), and no other shard may take up space (invariant I6).
 //!
 //! Segment files are scanned in full, according to the format in `docs/ON_DISK.md`. The nodes'
-//! indexes are ignored, so a shard or deletion that is recorded only in an index does not count.
+//! shard indexes are ignored, so a shard or deletion that is recorded only in such an index does
+//! not count.
 
 use crate::checks::Violation;
 use crate::checks::convergence::StripeTable;
@@ -23,7 +24,7 @@ const BLOCK_BYTES: usize = 4096;
 /// Maximum number of missing or damaged shards that are reported individually.
 const REPORTED_PROBLEMS_MAX: usize = 8;
 
-/// A copy of a shard on a disk.
+/// One stored instance of a shard: a record in a segment file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct ShardCopy {
     segment_generation: u64,
@@ -50,8 +51,8 @@ pub struct DiskReport {
 }
 
 /// Compares the disks of the cluster in `cluster_dir` with the stripe table, and returns the report
-/// and its violations. An unreadable disk is a violation too, and so are orphaned shards if
-/// `forbid_orphans` is set.
+/// and its violations. An unreadable disk is a violation too. If `forbid_orphans` is set, so are
+/// orphans: shards that the metadata does not reference.
 pub fn check(
     cluster_dir: &Path,
     table: &StripeTable,

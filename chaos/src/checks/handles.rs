@@ -1,11 +1,12 @@
 //! Workload for the native client's object handles. Through each gateway, a user (the holder) opens
-//! objects and keeps reading them while root overwrites and deletes them, and finally revokes the
-//! holder's access.
+//! objects and keeps reading them. Meanwhile, the root user overwrites and deletes the objects, and
+//! finally revokes the holder's access.
 //!
 //! A read must return bytes of the opened version (invariant I3). Once the gateway has denied the
-//! holder's requests for one second, reads through open handles must fail too (I12). Each round
-//! uses a new key, so that an earlier policy change that timed out cannot restore access by taking
-//! effect late.
+//! holder's requests for one second, reads through open handles must fail too (I12).
+//!
+//! Each round uses a new key. Otherwise, an earlier policy change that timed out could take effect
+//! late and restore access.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::endpoint::BUCKET;
@@ -29,10 +30,11 @@ const HOLDER_CREDENTIALS: (&str, &str) = ("holder", "a-holder-of-handles");
 const FIRST_CLIENT_ID: u16 = 3200;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of pauses that add up to one second, the time limit for revoking a handle.
+/// Number of pauses of `STEP_INTERVAL` that add up to one second, the time limit for revoking a
+/// handle.
 const REVOCATION_PAUSE_COUNT: u32 = 10;
-/// Number of small objects that stay open for the whole run. Each is the only object in its stripe,
-/// so that repacking moves it while it is open.
+/// Number of small objects that stay open for the whole run. Each is the only object in its stripe.
+/// Repacking, which merges such objects into shared stripes, therefore moves it while it is open.
 const LONG_LIVED_HANDLE_COUNT: u32 = 16;
 
 #[derive(Default)]
@@ -54,7 +56,8 @@ impl HandleReport {
     }
 }
 
-/// Runs the workload until `deadline`. `gateways` has each gateway's HTTP and RDMA address.
+/// Runs the workload until `deadline`. `gateways` holds the HTTP address and the RDMA address of
+/// each gateway.
 pub async fn run(
     metadata: Metadata,
     gateways: Vec<(String, String)>,
@@ -234,8 +237,8 @@ impl HandleHolder<'_> {
         if data.len() as u64 != end - start || !value.pattern().matches(start, &data) {
             self.add_violation("I3", handle, "returned bytes of another version");
         }
-        // The client hides a validation failure by retrying the read. It is still a violation,
-        // because no injected fault corrupts memory.
+        // If the data fails the client's validation, the client retries the read, which hides the
+        // failure. The failure is still a violation, because no injected fault corrupts memory.
         if handle.validation_failures() > validation_failures_before {
             self.add_violation(
                 "I3",

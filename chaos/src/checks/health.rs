@@ -2,11 +2,11 @@
 //! overstate how many failures the cluster can survive, and must never be `ok` while all writes
 //! fail.
 //!
-//! [`watch`] samples the report during the faults. Each sample includes an independent upper bound
-//! on the fault tolerance, computed from the stripe table and from the processes that `/proc` shows
-//! as dead or stopped. [`check`] compares the report with that bound. A heavily loaded machine
-//! causes no false alarms, because delays can only lower the reported tolerance and raise the
-//! bound.
+//! [`watch`] samples the report during the faults. With each sample, it computes an independent
+//! upper bound on the fault tolerance. The bound is derived from the stripe metadata, and from the
+//! processes that `/proc` shows as dead or stopped. [`check`] compares the report with that bound.
+//! A heavily loaded machine causes no false alarms, because delays can only lower the reported
+//! tolerance and raise the bound.
 //!
 //! After the run, [`verify_claimed_tolerance`] stops as many processes as the reported fault
 //! tolerance allows, and checks that all data is still readable.
@@ -59,8 +59,8 @@ impl FailureTolerance {
     };
 
     fn from_health(health: &Health) -> Self {
-        // Ignore the tolerance if the health report's scan of the stripes was incomplete, because
-        // the report itself then warns that the tolerance may be too high.
+        // Ignore the reported tolerance if the health report did not scan all stripes with
+        // misplaced shards. The report itself then warns that the tolerance may be too high.
         let tolerance = health
             .tolerance
             .filter(|_| health.stripes.has_scanned_all_misplaced);
@@ -238,8 +238,9 @@ fn unchanged_stripes<'a>(
     })
 }
 
-/// Returns the names of the dead or stopped processes. A stopped process is paired with its context
-/// switch counts, so that the results of two calls differ if the process ran in between.
+/// Returns the names of the dead or stopped processes. The name of a stopped process is paired with
+/// its context switch counts from `/proc`. Two calls therefore return different entries if the
+/// process ran in between.
 fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
     let pids = cluster.pids();
     let entry_if_down = |name: &String| {
@@ -262,8 +263,8 @@ fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
         .collect()
 }
 
-/// Returns a violation for the first time that the health report overstated the fault tolerance,
-/// and for the first write outage during which the report said `ok`.
+/// Returns up to two violations: the first time that the health report overstated the fault
+/// tolerance, and the first write outage during which the report said `ok`.
 pub fn check(
     samples: &[HealthSample],
     history: &[Record],
@@ -350,10 +351,10 @@ fn find_outage(
         })
 }
 
-/// Stops as many nodes and metadata replicas as the health report says the cluster tolerates, and
-/// verifies that every stripe still has enough intact shards. All shards must be intact beforehand,
-/// since the report does not account for undetected damage. Returns the names of the stopped
-/// processes.
+/// Stops as many nodes and metadata replicas as the health report claims that the cluster can lose.
+/// Then verifies that every stripe still has enough intact shards. All shards must be intact
+/// beforehand, since the report does not account for undetected damage. Returns the names of the
+/// stopped processes.
 pub async fn verify_claimed_tolerance(
     cluster: &Cluster,
     metadata: &Metadata,

@@ -1,6 +1,6 @@
-//! Misbehaving clients ("intruders"), which check two invariants. Requests with a wrong secret or
-//! an expired URL must be rejected by every gateway (I10). An upload that is aborted mid-body must
-//! never become visible (I4), even if its last bytes were trickled one at a time.
+//! Misbehaving clients ("intruders"), which check two invariants. Every gateway must reject
+//! requests with a wrong secret or an expired URL (I10). An upload that is aborted mid-body must
+//! never become visible (I4), even if the client sent its last bytes slowly, one at a time.
 //!
 //! Each intruder talks to one gateway over plain HTTP, at the same time as the regular load and
 //! under the same faults. An unreachable gateway is not a violation.
@@ -37,9 +37,9 @@ const FIRST_INTRUDER_ID: u16 = 2000;
 
 #[derive(Clone, Debug, Default)]
 pub struct IntruderReport {
-    /// Requests that were correctly rejected.
+    /// Number of requests that were correctly rejected.
     pub rejected_requests: usize,
-    /// Uploads that were aborted mid-body.
+    /// Number of uploads that were aborted mid-body.
     pub aborted_uploads: usize,
     /// Requests that should have been rejected but were not.
     pub violations: Vec<Violation>,
@@ -65,7 +65,8 @@ pub struct Intruder {
 }
 
 impl Intruder {
-    /// Creates the intruder with index `number` for the gateway at `address`.
+    /// Creates an intruder for the gateway at `address`. Its client id is `FIRST_INTRUDER_ID` plus
+    /// `number`.
     pub fn new(
         number: u16,
         address: &str,

@@ -3,8 +3,8 @@
 //! Only definite errors are reported. A key must be listed if its PUT was acknowledged before the
 //! listing started, and no DELETE can have followed that PUT. A key must not be listed if its
 //! DELETE was acknowledged, and no PUT can have followed that DELETE. A listed version must have
-//! been stored under that key, and is an error if it was definitely replaced before the listing
-//! started.
+//! been stored under that key. It must not be listed if it was definitely replaced before the
+//! listing started.
 //!
 //! For operations that overlap the listing or have an unknown outcome, either result is accepted.
 
@@ -16,8 +16,8 @@ use crate::load::value::Value;
 use crate::load::versioned::is_versioned;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks every listing in a history. Returns a description of each error, with the listing's
-/// record.
+/// Checks every listing in a history. Returns a description of each error, together with the
+/// history entry of the faulty listing.
 pub fn check(history: &[Record]) -> Vec<(String, Record)> {
     let mut writes_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     for record in history

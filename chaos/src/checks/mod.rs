@@ -1,5 +1,5 @@
-//! The invariant checkers. The function `check` runs the checkers that need only the operation
-//! history.
+//! The checkers for the invariants in `docs/TESTING.md`. The function `check` runs those that need
+//! only the history of client operations.
 
 pub mod availability;
 pub mod convergence;

@@ -9,8 +9,8 @@ use crate::checks::Violation;
 use crate::load::history::{Action, Outcome, Record};
 use std::collections::BTreeMap;
 
-/// Returns a violation for each request that was wrongly allowed or wrongly denied to one of the
-/// test users (the guest of `load::permissions` or the visitor of `load::sharing`).
+/// Returns a violation for each request of a test user that was wrongly allowed or wrongly denied.
+/// The test users are the "guest" in `load::permissions` and the "visitor" in `load::sharing`.
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut records_by_bucket: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> = BTreeMap::new();
     for record in history {
@@ -86,7 +86,7 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
     requests.iter().filter_map(find_violation).collect()
 }
 
-/// Returns whether `request` is allowed after `change`.
+/// Returns whether `request` is allowed after the permission change `change`.
 fn allows(change: &Action, request: &Action) -> bool {
     match (change, request) {
         (Action::Allow, Action::Use) => true,

@@ -7,13 +7,14 @@
 //!
 //! An operation with an unknown outcome stays pending forever, and need never take effect. Two
 //! rules limit the number of states that such operations create. First, a state is dropped if
-//! another state reaches the same value by applying only a subset of the first state's
-//! unknown-outcome operations. Second, unknown-outcome writes that no client can tell apart are
-//! applied in the order in which they started.
+//! another state reaches the same value with only a subset of the same unknown-outcome operations.
+//! Second, if no client can tell two unknown-outcome writes apart, they are applied in the order in
+//! which they started.
 //!
 //! With versioning, a write hides the previous version. Permanently removing the newest version
-//! exposes an earlier one: any remaining version can become the newest, unless another remaining
-//! version was definitely written after it. A delete marker is a version that reads as absent.
+//! exposes an earlier one. Any remaining version can then become the newest, unless another
+//! remaining version was definitely written after it. A delete marker is a version that reads as
+//! absent.
 //!
 //! Object contents are not checked here. The clients verify the bytes that they read, and record a
 //! version as observed only if those bytes match content that was stored.
@@ -55,7 +56,8 @@ struct Operation<'a> {
     effect: Effect,
     record: &'a Record,
     has_known_outcome: bool,
-    /// The previous unknown-outcome operation with the same effect, which must be applied first.
+    /// Index of the previous unknown-outcome operation with the same effect. That operation must be
+    /// applied first.
     predecessor_index: Option<usize>,
 }
 
@@ -66,7 +68,8 @@ struct SearchState {
     applied_ops: BTreeSet<usize>,
 }
 
-/// Checks the records of one key, given in any order. The object is initially absent.
+/// Checks that the operations on one key are linearizable. `records` may be in any order. The
+/// object is initially absent.
 pub fn check(records: &[&Record]) -> Verdict {
     let operations = build_operations(records);
     let mut events: Vec<(u64, bool, usize)> = Vec::new();
@@ -118,9 +121,9 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         .iter()
         .filter_map(|record| referenced_version(record))
         .collect();
-    // Treat acknowledged versions that may expire as observed, so that `merge_unobserved_versions`
-    // keeps them distinct. The check can then detect that such a version disappeared before it was
-    // due to expire.
+    // Treat acknowledged versions that lifecycle rules may expire as observed, so that
+    // `merge_unobserved_versions` keeps them distinct. The search can then detect that such a
+    // version disappeared before it was due to expire.
     let acknowledged_records = records
         .iter()
         .filter(|record| record.outcome == Outcome::Done);
@@ -275,8 +278,8 @@ fn apply_effect(
 }
 
 /// Returns the versions that can be the newest after `removed_version` is removed. A remaining
-/// version V can be the newest unless another remaining version's write started after V's write had
-/// completed.
+/// version is ruled out only if another remaining version was definitely written later: its write
+/// started after the first version's write had completed.
 fn possible_newest_versions(
     operations: &[Operation<'_>],
     completed_ops: &BTreeSet<usize>,
@@ -322,8 +325,9 @@ fn possible_newest_versions(
     }
 }
 
-/// Applies pending operations to `states` in every possible order, and returns the resulting states
-/// in which operation `completing_op_index` has been applied. Returns `None` if there are too many states.
+/// Applies pending operations to `states` in every possible order. Returns the resulting states in
+/// which the operation at `completing_op_index` has been applied, or `None` if the search visits
+/// more than `STATES_MAX` states.
 ///
 /// Dominated states (see [`VisitedStates`]) are not expanded, since the dominating state leads to
 /// the same outcomes.
@@ -394,8 +398,8 @@ fn reachable_states(
     Some(result_states)
 }
 
-/// The visited search states. A state is dominated by another state that has the same value, the
-/// same known-outcome operations, and a subset of its unknown-outcome operations.
+/// The visited search states. State A dominates state B if both have the same value and the same
+/// known-outcome operations, and A's unknown-outcome operations are a subset of B's.
 #[derive(Default)]
 struct VisitedStates {
     unknown_op_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>>,
@@ -403,7 +407,8 @@ struct VisitedStates {
 }
 
 impl VisitedStates {
-    /// Records a state. Returns false if it is dominated.
+    /// Records a state, unless a visited state dominates it. Returns whether the state was
+    /// recorded.
     fn insert_unless_dominated(
         &mut self,
         search_state: &SearchState,

@@ -18,8 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// any fault on a replica.
 const VOTING_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout and minimum number of attempts for idle replicas to reach the same log index. The check
-/// fails only once both are used up, because a single attempt computes the digest of a large table
-/// and can be slow.
+/// fails only once the timeout has expired and the attempts have been made. A timeout alone is not
+/// enough, because one attempt computes the digest of a large table and can be slow.
 const CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS: (Duration, u32) = (Duration::from_secs(20), 4);
 
 /// Records the leader of each metadata group and term, and the violations seen while polling the
@@ -112,8 +112,8 @@ impl ElectionMonitor {
     }
 }
 
-/// Compares the tables of all replicas, group by group, at the same log index. There must be no
-/// concurrent writes.
+/// Checks that, for each metadata group, all replicas have the same tables at the same log index.
+/// There must be no concurrent writes.
 pub async fn compare_replica_states(metadata: &Metadata, replica_count: usize) -> Vec<Violation> {
     let mut violations = Vec::new();
     for group in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
@@ -142,7 +142,8 @@ pub async fn compare_replica_states(metadata: &Metadata, replica_count: usize) -
     violations
 }
 
-/// Checks that all digests are equal. Returns `None` if a replica is missing, or if the replicas
+/// Checks that all replicas report the same digest. Each entry holds a replica's address, its log
+/// index and the digest of its tables. Returns `None` if a replica is missing, or if the replicas
 /// are at different log indexes.
 fn compare_digests(
     digests: &[(HostPort, u64, [u8; 16])],

@@ -2,8 +2,8 @@
 //! writes to its key.
 //!
 //! Each version is modelled as a register that is written once and deleted at most once
-//! ([`version_histories`]). Locked versions are never removed (I11). Version listings are checked
-//! like key listings: only definite errors are reported.
+//! ([`version_histories`]). A version that Object Lock protects must never be removed (invariant
+//! I11). In version listings, only definite errors are reported.
 
 use crate::checks::Violation;
 use crate::checks::availability::FIRST_EXEMPT_CLIENT_ID;
@@ -37,8 +37,8 @@ pub fn may_be_removed(writes: &[&Record], version: Value, listing: &Record) -> b
     })
 }
 
-/// Whether the record is a request to remove a version that must be rejected, because Object Lock
-/// protects the version and the request cannot bypass the lock.
+/// Whether the record is a version removal that must be rejected. That is the case if Object Lock
+/// protects the version, and the request cannot bypass the lock.
 fn is_forbidden_removal(record: &Record) -> bool {
     let Action::RemoveVersion { version, bypass } = record.action else {
         return false;
@@ -168,9 +168,9 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     violations
 }
 
-/// Checks that a removal was accepted or rejected as the version's Object Lock setting requires. If
-/// a permitted request may already have removed a locked version, another request to remove it may
-/// succeed.
+/// Checks that a removal was accepted or rejected as the version's Object Lock setting requires. A
+/// forbidden removal may succeed in one case: a permitted request may already have removed the
+/// version.
 fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
     let version = record.action.removed_version()?;
     let is_permitted_removal = |write: &&&Record| {
@@ -185,8 +185,8 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
         {
             Some("removed a locked version")
         }
-        // The fault-injecting proxy may corrupt a request's credentials, so requests of clients
-        // that use the proxy can be rejected legitimately.
+        // Exempt clients may connect through the fault-injecting proxy, which can corrupt a
+        // request's credentials. Their requests can therefore be rejected legitimately.
         Outcome::Rejected
             if !is_forbidden_removal(record) && record.client < FIRST_EXEMPT_CLIENT_ID =>
         {

@@ -34,8 +34,9 @@ const THROTTLE_DUTY_CYCLE: (Duration, Duration) =
     (Duration::from_millis(80), Duration::from_millis(20));
 /// Number of attempts to remove a directory that a process is still writing to.
 const REMOVE_ATTEMPTS: usize = 50;
-/// A gateway is made to crash the Nth time that it reaches its crash point, where N is random and
-/// at most this value. The crash can thus occur while any of a stripe's 14 shards is being sent.
+/// An injected crash stops a gateway the Nth time that it reaches a chosen failpoint (the crash
+/// point). N is random and at most this value, so the crash can occur while any of a stripe's 14
+/// shards is being sent.
 const CRASH_POINT_HITS_MAX: u32 = 15;
 
 /// Maximum time to wait for a small cluster to recover from one fault before injecting the next.
@@ -47,7 +48,7 @@ pub struct InjectedFault {
     pub kind: FaultKind,
     /// Name of the affected process.
     pub victim: String,
-    /// Start time in µs.
+    /// Start time, in µs on the clock of the operation history.
     pub at: u64,
     /// End time in µs for faults with a duration, such as pauses and partitions; otherwise the
     /// start time.
@@ -72,8 +73,9 @@ enum UndoAction {
 /// Injects the planned faults, and returns when the last one has ended. Their start offsets are
 /// relative to the time of this call.
 ///
-/// Two in three faults planned for a metadata replica are redirected to a current leader. Even so,
-/// at most one replica is faulty at a time, because the plan never overlaps two replica faults.
+/// Two thirds of the faults that are planned for a metadata replica are redirected to the current
+/// leader of a metadata group. At most one replica is still faulty at a time, because the plan
+/// never overlaps two replica faults.
 pub async fn inject_faults(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -180,8 +182,8 @@ async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
     false
 }
 
-/// Whether every stripe stays readable after losing `NODES_WITH_DATA_LOSS_MAX` nodes, the most that can
-/// lose data in one fault plan.
+/// Whether every stripe stays readable after losing `NODES_WITH_DATA_LOSS_MAX` nodes. One fault
+/// plan destroys data on at most that many nodes.
 async fn all_stripes_survive_node_losses(metadata: &Metadata) -> bool {
     let rows_result = all_stripes(metadata).await;
     rows_result.is_ok_and(|rows| {

@@ -24,7 +24,7 @@ pub(super) struct SimulatedHosts {
     program: PathBuf,
     dir: PathBuf,
     addresses: BTreeMap<u32, Ipv4Addr>,
-    /// The running processes of each host. They are killed on drop.
+    /// The running processes, by host number. They are killed on drop.
     processes: BTreeMap<u32, Vec<Child>>,
 }
 

@@ -48,8 +48,8 @@ pub struct HostsArguments {
     tenfour: Option<PathBuf>,
 }
 
-/// Runs the test, and returns the number of violations. If namespaces are unavailable, the test is
-/// skipped, or fails if `CI` is set.
+/// Runs the test, and returns the number of violations. If network namespaces are unavailable, the
+/// test fails when the `CI` environment variable is set, and is skipped otherwise.
 pub async fn run(
     arguments: HostsArguments,
     namespace_error: Option<anyhow::Error>,

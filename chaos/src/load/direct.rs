@@ -1,9 +1,9 @@
 //! A client for direct reads, in which the nodes write the data straight into the client's memory.
-//! It checks that it never receives wrong data (invariant I3), and that nothing writes to a buffer
-//! after its read has returned or was cancelled (I14).
+//! It checks two invariants from `docs/TESTING.md`: a read never returns wrong data (I3), and
+//! nothing writes to a buffer after its read has returned or was cancelled (I14).
 //!
 //! After each read, the buffer is filled with `MARKER` and left unused for seconds, which is longer
-//! than most injected pauses of a node. The marker must still be intact when the buffer is reused.
+//! than most injected pauses of a node. The buffer must be unchanged when it is reused.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::violation::Violation;
@@ -22,7 +22,7 @@ const BUCKET: &str = "chaos-direct";
 const OBJECT_COUNT: u64 = 3;
 /// Not a multiple of the block size, so that the last shard has padding.
 const OBJECT_BYTES: usize = (3 << 19) + 1000;
-/// Shortest range that gateways read directly by default.
+/// Length of the shortest range for which gateways use a direct read by default.
 const RANGE_BYTES_MIN: usize = 1 << 20;
 const BUFFER_BYTES: usize = OBJECT_BYTES.next_multiple_of(4096);
 const BUFFER_COUNT: usize = 24;
@@ -31,8 +31,8 @@ const PAUSE_RANGE_MS: std::ops::Range<u64> = 60..140;
 /// One read in five is cancelled, after a random delay in this range.
 const CANCEL_RANGE_MS: std::ops::Range<u64> = 1..30;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of reads that `prepare` tries until one is direct. On a loaded machine, even healthy
-/// nodes can respond late, and the gateway then sends the data itself.
+/// Maximum number of reads that `prepare` makes while waiting for one to be served directly. On a
+/// loaded machine, even healthy nodes can respond late, and the gateway then sends the data itself.
 const FIRST_READ_ATTEMPTS: u64 = 6;
 
 pub struct DirectReader {

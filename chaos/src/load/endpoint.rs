@@ -1,8 +1,10 @@
 //! Runs operations against one gateway, over HTTP or RDMA, and classifies their outcomes.
 //!
-//! Requests are never retried, so each outcome belongs to exactly one request. Every object version
-//! that is read is identified by its ETag. Its bytes are then compared with the expected content,
-//! which is generated from the version's `Value`.
+//! Requests are never retried, so each outcome belongs to exactly one request.
+//!
+//! Each object version is generated from a `Value`, a unique number that determines its content. A
+//! read identifies the `Value` by the returned ETag, and then compares the returned bytes with that
+//! content.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::history::{Condition, Outcome};
@@ -21,7 +23,7 @@ use tenfour_client::native::{
 pub const BUCKET: &str = "chaos";
 /// Maximum object size; an object of this size spans two stripes.
 pub const OBJECT_BYTES_MAX: u64 = 11 << 20;
-/// Size of every part except the last.
+/// Size of every part of a multipart upload except the last.
 pub const PART_BYTES: usize = 5 << 20;
 
 /// A connection to one gateway over one protocol.
@@ -37,8 +39,8 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Connects to `address`, which is either an `http://` URL or a native protocol endpoint (such
-    /// as RDMA).
+    /// Connects to `address`, which is either an `http://` URL or an endpoint of the native (RDMA)
+    /// protocol.
     pub async fn open(
         name: String,
         address: &str,

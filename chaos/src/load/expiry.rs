@@ -17,8 +17,8 @@ pub const DAY: Duration = Duration::from_secs(1);
 pub const PREFIX: &str = "expiring/";
 /// Number of expiring keys.
 pub const KEY_COUNT: u32 = 6;
-/// Timeout of the `SetTime` command. A lost command is harmless: another is sent after the next
-/// `DAY`.
+/// Timeout of the `SetTime` command that `advance_days` sends to the metadata service. A lost
+/// command is harmless: another is sent after the next `DAY`.
 const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns all expiring keys.
@@ -42,7 +42,7 @@ fn now_ms() -> u64 {
 }
 
 /// Updates the time stored in the cluster's metadata at the start of each `DAY`. The metadata
-/// leader does so only twice a minute, which is too seldom for days this short.
+/// leader updates that time only twice a minute, which is too seldom for days this short.
 pub async fn advance_days(metadata: Metadata) {
     let day_ms = DAY.as_millis() as u64;
     loop {
@@ -87,8 +87,9 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     {
         writes_by_key.entry(&record.key).or_default().push(record);
     }
-    // An object that was overwritten before its earliest expiry time cannot expire. That is true of
-    // most objects, so omitting their expirations saves the checkers thousands of cases.
+    // An object that was overwritten before its earliest expiry time cannot expire. Most objects
+    // are overwritten that early, so omitting their expirations saves the history checkers
+    // thousands of cases.
     let is_overwritten_before = |record: &Record, deadline_us: u64| {
         let mut key_writes = writes_by_key.get(record.key.as_str()).into_iter().flatten();
         record.outcome == Outcome::Done

@@ -1,4 +1,5 @@
-//! The history of client operations: one record per operation, stored as JSON lines.
+//! The history of client operations: one record per operation, stored as JSON lines. A `Value` is a
+//! unique number that identifies an object version or a delete marker.
 //!
 //! Times are microseconds on a single clock. An operation's start is taken before the request is
 //! sent, and its end after the response has arrived. An indeterminate outcome is recorded as
@@ -21,8 +22,8 @@ pub enum Condition {
     Is(Value),
 }
 
-/// The key prefixes (`0/` and `1/`) under which a bucket policy can grant access to the visitor,
-/// the test user of the bucket policy workload.
+/// The key prefixes (`0/` and `1/`) under which a bucket policy can grant access to the visitor.
+/// The visitor is the test user of the bucket policy workload.
 pub const SHARED_PREFIXES: [u8; 2] = [0, 1];
 
 /// An operation that the visitor (a test user) may be granted in another user's bucket.
@@ -76,8 +77,8 @@ pub enum Action {
     /// A possible expiration of this version by a lifecycle rule. It takes effect only if the
     /// version is still current. No client sends it: it is added to the history for the checkers.
     Expire(Value),
-    /// Enable the guest, the test user of the permission workload, so that it can access its own
-    /// bucket.
+    /// Enable the guest, so that it can access its own bucket. The guest is the test user of the
+    /// permission workload.
     Allow,
     /// Revoke the guest's access.
     Forbid,
@@ -189,8 +190,8 @@ pub enum Outcome {
     Listed(Vec<(String, Value)>),
     /// A version listing, in the order received.
     ListedVersions(Vec<ListedVersion>),
-    /// The response violates correctness: for example, a read returned incorrect bytes or a version
-    /// that was never stored under the key, or a write returned the wrong ETag.
+    /// The response was incorrect. For example, a read returned wrong bytes or a version that was
+    /// never stored under the key, or a write returned the wrong ETag.
     Wrong(String),
     /// The operation certainly did not take effect.
     Failed(String),

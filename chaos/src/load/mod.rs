@@ -1,4 +1,5 @@
-//! The clients of a run: their workloads, endpoints and history.
+//! The clients of a chaos test run: their workloads, their gateway connections, and the history of
+//! their operations.
 
 pub mod direct;
 pub mod endpoint;

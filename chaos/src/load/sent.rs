@@ -1,5 +1,6 @@
 //! Registry of all object versions that the clients of a run have sent, with their ETags and
-//! version ids.
+//! version ids. Each version is identified by a `Value`, a unique number that determines its
+//! content.
 
 use crate::load::value::Value;
 use std::collections::HashMap;

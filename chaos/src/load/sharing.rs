@@ -196,9 +196,11 @@ impl Admin<'_> {
         )
     }
 
-    /// Creates a bucket owned by root, with an object under each prefix. The objects must exist:
-    /// for a missing key, S3 returns `AccessDenied` to a user without list permission, even if the
-    /// policy allows the GET.
+    /// Creates a bucket owned by root, with an object under each prefix. Returns whether that
+    /// succeeded.
+    ///
+    /// The objects must exist: for a missing key, S3 returns `AccessDenied` to a user without list
+    /// permission, even if the policy allows the GET.
     async fn create_bucket(&mut self, bucket_number: u32) -> bool {
         let Some(s3) = s3_client(self.random_gateway(), bucket_number, ROOT_CREDENTIALS) else {
             return false;

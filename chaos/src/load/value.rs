@@ -48,7 +48,6 @@ impl Value {
         self.bytes() == 0
     }
 
-    /// Returns the object's length.
     pub fn bytes(self) -> u64 {
         self.0 % (1 << LENGTH_BITS)
     }

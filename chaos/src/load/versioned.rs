@@ -1,4 +1,5 @@
 //! HTTP client for the versioned bucket, and the list of keys in that bucket that use Object Lock.
+//! A `Value` is a unique number that identifies an object version or a delete marker.
 //!
 //! Requests are never retried, and all bytes read are verified. A version's id is recorded when
 //! first seen, and must never change.
@@ -451,7 +452,7 @@ fn classify_write_error(error: &ClientError, has_condition: bool) -> Outcome {
 }
 
 /// Classifies a read error by its HTTP status. `version` is the requested version, if any. A 404
-/// need not have an error code, because HEAD responses have no body to carry one.
+/// may lack an S3 error code, because HEAD responses have no body to carry one.
 fn classify_read_error(error: &ClientError, version: Option<Value>) -> Outcome {
     let status = match error {
         ClientError::Status { status, .. } => status.as_u16(),

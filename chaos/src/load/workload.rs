@@ -1,5 +1,6 @@
-//! The workload: clients on every endpoint contend for a few keys. Each client runs random
-//! operations generated from its own seed.
+//! The main workload: clients on every gateway endpoint contend for a few keys. Each client runs
+//! random operations generated from its own seed. Every write stores a new `Value`, a unique number
+//! that identifies the object version and determines its content.
 
 mod batches;
 
@@ -23,9 +24,9 @@ const COLD_KEY_COUNT: u32 = 60;
 /// Number of keys that are written once, early in the run, and then only read. They must stay
 /// readable while the other objects in their stripes are replaced.
 const WRITE_ONCE_KEY_COUNT: u32 = 8;
-/// Size of a body that is small enough to share a stripe with others.
+/// Size of an object that is small enough to share a stripe with other objects.
 const SMALL_OBJECT_BYTES: u64 = 4 << 10;
-/// Maximum body size in the versioned bucket, where replaced versions keep using space.
+/// Maximum object size in the versioned bucket, where replaced versions keep using space.
 const VERSION_BYTES_MAX: u64 = 64 << 10;
 /// Number of a key's most recent known versions from which an operation picks a version id. Older
 /// versions are read only at the end of the run.
@@ -35,7 +36,8 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between a client's operations.
 const OPERATION_PAUSE_RANGE_MS: std::ops::Range<u64> = 5..60;
 
-/// The shared history of all clients, and the clock for its timestamps.
+/// Records the operations of all clients in one shared history, and provides the clock for their
+/// timestamps.
 #[derive(Clone)]
 pub struct Journal {
     start: Instant,
@@ -52,7 +54,7 @@ impl Default for Journal {
 }
 
 impl Journal {
-    /// Returns the microseconds since the journal was created.
+    /// Returns the microseconds since this recorder was created.
     pub fn now_us(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
@@ -82,7 +84,7 @@ pub fn keys() -> Vec<String> {
     non_expiring_keys.chain(expiry::keys()).collect()
 }
 
-/// A workload client.
+/// A client that runs random operations against one gateway, and records them in the history.
 pub struct Worker {
     /// Client id, which is embedded in every value that this client writes.
     pub client_id: u16,
@@ -110,14 +112,14 @@ impl Worker {
         }
     }
 
-    /// Limits the size of bodies, including multipart uploads.
+    /// Limits the size of the objects that this client writes, including multipart uploads.
     pub fn with_max_object_bytes(mut self, object_bytes_max: u64) -> Self {
         self.object_bytes_max = object_bytes_max.clamp(OBJECT_BYTES_MIN + 1, OBJECT_BYTES_MAX);
         self
     }
 
-    /// Sends batch requests through `endpoint`, a native protocol connection to the same gateway.
-    /// Over HTTP, the client would split each batch into single requests.
+    /// Sends batch requests through `endpoint`, a native-protocol (RDMA) connection to the same
+    /// gateway. Over HTTP, the SDK would split each batch into single requests.
     pub fn with_batch_endpoint(mut self, endpoint: Endpoint) -> Self {
         self.batch_endpoint = endpoint;
         self
@@ -380,7 +382,7 @@ impl Worker {
         }
     }
 
-    /// Performs the action, records it in the journal, and returns its outcome.
+    /// Performs the action, records it in the history, and returns its outcome.
     pub async fn perform(&mut self, key: &str, action: Action) -> Outcome {
         let mut start_us = self.journal.now_us();
         let read_range = self.random_read_range(key);
@@ -428,7 +430,8 @@ impl Worker {
         self.record(key, action, start_us, outcome)
     }
 
-    /// Adds an operation that has just ended to the journal.
+    /// Adds an operation that has just ended to the history, and updates `last_seen_values`.
+    /// Returns `outcome`.
     fn record(&mut self, key: &str, action: Action, start_us: u64, outcome: Outcome) -> Outcome {
         match (&outcome, &action) {
             (Outcome::Observed(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })

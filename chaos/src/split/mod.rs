@@ -1,10 +1,9 @@
 //! `tenfour-chaos split`: splits a large metadata group in two under client load.
 //!
-//! The synthetic objects (module `objects`) are written directly to the tables of the stopped
-//! replicas (module `tables`). The cluster is then restarted and put under load by clients that
-//! retry failed requests. The split is requested with `tenfour admin split-group`. The module
-//! `progress` monitors the split, and `verify` checks that every object is in one of the two
-//! groups.
+//! The test fills the group with synthetic objects (module `objects`), by writing them directly to
+//! the tables of the stopped replicas (module `tables`). It then restarts the cluster, starts
+//! clients that retry failed requests, and runs `tenfour admin split-group`. The module `progress`
+//! monitors the split, and `verify` checks that every object is in one of the two groups.
 
 mod objects;
 mod progress;
@@ -51,8 +50,8 @@ pub struct SplitArguments {
     /// Number of objects to store in the metadata group before it is split.
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1000..=1_000_000_000))]
     pub objects: u64,
-    /// Kill the group's leader once while the group is being copied, and again while the moved rows
-    /// are being removed.
+    /// Kill the metadata group's leader twice: while the group's rows are being copied to the new
+    /// group, and while the moved rows are being removed from the old one.
     #[arg(long)]
     pub kill_leader: bool,
     /// Number of clients per gateway and protocol (HTTP and RDMA).
@@ -73,14 +72,14 @@ pub struct SplitArguments {
 struct SplitReport {
     progress: SplitProgress,
     client_stats: ClientStats,
-    /// Number of objects in each group.
     objects_by_group: BTreeMap<MetaGroupId, u64>,
     /// Disk usage of the largest replica directory at the end of the run.
     final_disk_bytes: u64,
     violations: Vec<Violation>,
 }
 
-/// Fills a group, splits it and checks the result. Returns the number of invariant violations.
+/// Fills a metadata group, splits it and checks the result. Returns the number of invariant
+/// violations.
 pub async fn run(arguments: SplitArguments) -> Result<usize> {
     let options = ClusterOptions {
         tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,

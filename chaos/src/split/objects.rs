@@ -1,6 +1,6 @@
 //! Synthetic objects for filling a metadata group. Each object is empty, but its metadata is padded
-//! to take as much space as that of a small object, including the small object's share of a stripe
-//! table row.
+//! to the size that a real small object needs. That size includes the small object's share of its
+//! stripe's metadata row.
 //!
 //! Objects are numbered, and their keys sort in the same order as the numbers. A number is skipped
 //! if its key belongs to another metadata group.
@@ -25,7 +25,7 @@ const EMPTY_MD5: [u8; 16] = [
     0xd4, 0x1d, 0x8c, 0xd9, 0x8f, 0x00, 0xb2, 0x04, 0xe9, 0x80, 0x09, 0x98, 0xec, 0xf8, 0x42, 0x7e,
 ];
 /// Sequence number of the first synthetic command. It is higher than that of any ordinary command
-/// sent under the same lease.
+/// sent under the same metadata lease.
 const FIRST_COMMAND_SEQUENCE: u64 = 1 << 32;
 
 /// The set of synthetic objects.
@@ -36,7 +36,8 @@ pub(super) struct SyntheticObjects {
     pub(super) count: u64,
     /// One past the last object number.
     pub(super) end_number: u64,
-    /// The metadata group of each key slot, before the split.
+    /// The metadata group that owned each key slot before the split. Every object key hashes to one
+    /// key slot.
     group_by_key_slot: Vec<MetaGroupId>,
     modified_ms: u64,
 }
@@ -55,9 +56,9 @@ pub(super) fn etag() -> ETag {
 }
 
 impl SyntheticObjects {
-    /// Creates the bucket, acquires a lease, and commits the first object as a gateway would. That
-    /// commit registers the lease with the metadata group, so that the group accepts the other
-    /// objects.
+    /// Creates the bucket, acquires a metadata lease, and commits the first object as a gateway
+    /// would. That commit registers the lease with the metadata group, so that the group accepts
+    /// the other objects.
     pub(super) async fn create(cluster: &Cluster, count: u64) -> Result<Self> {
         let http_endpoint = cluster
             .http_endpoints
@@ -137,8 +138,8 @@ impl SyntheticObjects {
             checksums: Vec::new(),
             headers: Headers(vec![
                 header("content-type", "image/jpeg".to_owned()),
-                // This header pads the manifest by the space that a small object would need in
-                // addition: one extent, plus a tenth of a stripe table row.
+                // This header pads the manifest by the extra space that a real small object needs:
+                // one extent, plus a tenth of a stripe's metadata row.
                 header(
                     "x-amz-meta-origin",
                     format!("{hash:016x}{:016x}", hash.rotate_left(29) ^ !number),
@@ -165,8 +166,9 @@ impl SyntheticObjects {
         })
     }
 
-    /// Builds a watermark command. The group caches replies to deduplicate retries; this command
-    /// lets it discard those for the PUTs of all objects up to `number`.
+    /// Builds a command that acknowledges the replies to the PUTs of all objects up to `number`.
+    /// The metadata group caches replies to deduplicate retries, and discards them once they are
+    /// acknowledged by such a watermark.
     pub(super) fn watermark_command(&self, number: u64) -> Envelope<IndexCommand> {
         let watermark = Watermark {
             commands_below: FIRST_COMMAND_SEQUENCE + number + 1,

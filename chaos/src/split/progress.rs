@@ -1,5 +1,5 @@
-//! Monitors a split in progress: the duration of each phase, the replicas' resource usage, and the
-//! leaders killed.
+//! Monitors the split of a metadata group: the duration of each phase, the replicas' resource
+//! usage, and the leaders that the test kills.
 
 use super::tables::replica_dirs;
 use crate::cluster::{Cluster, META_REPLICA_COUNT};
@@ -19,8 +19,8 @@ use tenfour_types::MetaGroupId;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// During the copy phase, the leader is killed as soon as any replica has finished copying, or
-/// after this time, whichever comes first.
+/// With `--kill-leader`, maximum time to wait in the copy phase before killing the group's leader.
+/// The leader is killed sooner if a replica finishes copying.
 const COPY_PHASE_KILL_DELAY: Duration = Duration::from_secs(30);
 
 /// Observations made during a split.

@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use tenfour_metadata::server::bench::ObjectGroup;
 
-/// PUT commands per batch. Each batch ends with a watermark command, so that the group discards the
-/// replies that it has cached for them.
+/// Number of PUT commands per batch. Each batch ends with a watermark command, which acknowledges
+/// the PUTs' replies. The metadata group can then discard the copies that it caches for
+/// deduplication.
 const BATCH_SIZE: usize = 4096;
-/// Disk space per object, summed over all replicas. Includes the copy that the split makes, and
-/// headroom for compaction.
+/// Disk space per object, summed over all replicas. Includes the copy of the tables that splitting
+/// the metadata group makes, and headroom for compaction.
 const BYTES_PER_OBJECT: u64 = 1400;
 /// Disk space for everything other than the objects.
 const BASE_DISK_BYTES: u64 = 4 << 30;

@@ -1,5 +1,6 @@
-//! Verifies the objects after a split. Each object must be in exactly one of the two groups, be
-//! included in that group's usage counter and listing, and be readable.
+//! Verifies the objects after a metadata group has been split in two. Each object must be readable,
+//! and must be in exactly one of the two groups. That group's usage counter and listing must
+//! include it. `docs/TESTING.md` defines the invariant ids, such as I2.
 
 use super::objects::{BUCKET, SyntheticObjects, etag, object_key};
 use crate::checks::Violation;

@@ -191,8 +191,9 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
 fn damage_is_limited_to_one_record_and_poisoned_disks_have_no_orphans() {
     let (dir, mut map) = (tempfile::tempdir().unwrap(), cluster_map());
     store_shards(dir.path(), &map, &[stripe(1), stripe(2)]);
-    // Copy the second record's header into the first record's payload. The checker must not mistake
-    // the copy for the start of a record.
+    // Each shard is stored as one record in a segment file. Copy the second record's header into
+    // the first record's payload. The checker must not mistake the copied header for the start of a
+    // record.
     let segment_path = dir.path().join("node-05/target/segment-00000000");
     let (mut bytes, second_record_offset) = (
         std::fs::read(&segment_path).unwrap(),

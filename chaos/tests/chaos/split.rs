@@ -16,7 +16,7 @@ fn group_splits_under_load_and_leader_kills() {
         "1",
         "--kill-leader",
     ]);
-    // Without `--tenfour`, the harness would invoke cargo to build the binary.
+    // Pass `--tenfour` if the binary exists. Otherwise the harness invokes cargo to build it.
     let tenfour_binary = harness_binary.with_file_name("tenfour");
     if tenfour_binary.is_file() {
         command.arg("--tenfour").arg(tenfour_binary);
@@ -26,8 +26,8 @@ fn group_splits_under_load_and_leader_kills() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stdout}\n{stderr}");
     assert!(stdout.contains("\n0 violations"), "{stdout}");
-    // The new group takes half of the key slots, so each group should hold about half of the
-    // objects.
+    // Object keys hash to key slots, and the new metadata group takes half of the slots. Each group
+    // should therefore hold about half of the objects.
     let object_counts = ["metadata group 1", "metadata group 3"].map(|group_label| {
         let count_text = stdout
             .lines()

@@ -24,9 +24,9 @@ pub const REMOTE_CHECK_TIMEOUT: Duration = Duration::from_millis(9_700);
 /// Number of further failures that the cluster must tolerate.
 #[derive(Clone, Copy, Debug)]
 pub struct RequiredTolerance {
-    /// Node failures to tolerate (`--check`).
+    /// Set by `--check`.
     pub nodes: usize,
-    /// Disk failures to tolerate (`--check-disks`).
+    /// Set by `--check-disks`.
     pub disks: Option<usize>,
 }
 
@@ -42,7 +42,8 @@ pub async fn run(session: &Session, required: RequiredTolerance) -> Result<()> {
     outcome.map(drop).map_err(|_| CheckFailed.into())
 }
 
-/// Formats a check's outcome as an output line and as JSON.
+/// Formats a check's outcome (a summary on success, the problems on failure) as an output line and
+/// as JSON.
 pub fn format_outcome(outcome: &Result<String>) -> (String, Value) {
     let (label, text) = match outcome {
         Ok(summary) => ("OK", summary.clone()),
@@ -120,9 +121,9 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
             problems.push("a metadata group is not responding".to_owned());
         }
         None => problems.push("a metadata group has no majority".to_owned()),
-        // The cluster has fewer than three metadata replicas (as on a single host), since all are
-        // up and yet none may fail. Accept this unless the check requires tolerance of node
-        // failures.
+        // All metadata replicas are up, yet none may fail. The cluster therefore has fewer than
+        // three replicas, as on a single host. Accept this unless the check requires tolerance of
+        // node failures.
         Some(0) if required_tolerance.nodes == 0 && health.are_all_replicas_up_to_date() => {}
         Some(0) => {
             problems
@@ -158,7 +159,7 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
 }
 
 /// Lists the current failures (down nodes, offline disks, pending rebuilds) as a suffix for the
-/// output line. It is appended whether or not the check passes.
+/// output line. The suffix is appended whether or not the check passes.
 fn format_failures_suffix(health: &Health) -> String {
     let status = &health.status;
     let down_nodes = health

@@ -265,8 +265,8 @@ fn expand_name_patterns(patterns: &[String]) -> Result<Vec<String>> {
 }
 
 fn warn_if_low_fault_tolerance(disks_per_node: &[usize], replica_count: usize) {
-    // A configuration without nodes stores no data, so suppress the warning about node and disk
-    // failures.
+    // A configuration without nodes stores no data. Use the maximum tolerance, to suppress the
+    // warning about node and disk failures.
     let tolerance = if disks_per_node.is_empty() {
         Tolerance::MAX
     } else {
@@ -286,7 +286,8 @@ struct ProcessSummary {
     host: String,
     role: &'static str,
     listen: Vec<String>,
-    /// A node's addresses for direct reads.
+    /// The addresses on which a node serves clients that read from it directly, bypassing the
+    /// gateway.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     client_listen: Vec<String>,
     disks: Option<usize>,
@@ -323,8 +324,8 @@ fn parse_options(role: &str, options: Table) -> Result<Box<dyn Validate>> {
     })
 }
 
-/// Validates the options that `load_options` returns for each process. Also checks for duplicate ids and
-/// port conflicts between processes.
+/// Validates the options that `load_options` returns for each process. Also checks for duplicate
+/// ids, and for port conflicts between the processes of a host. Returns a summary of each process.
 fn validate_hosts(
     shared_config: &SharedConfig,
     load_options: impl Fn(&Host, &'static str) -> Result<Table>,
@@ -503,7 +504,7 @@ fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Tabl
     }
 }
 
-/// Returns the optional settings with their default values.
+/// Returns the default values of a role's options, leaving out the options that are required.
 fn default_options(role: &str) -> Result<Table> {
     let required_options = match role {
         "meta" => "id = 1\nlisten = '127.0.0.1:1'\nfolder = ''\npeers = {}",

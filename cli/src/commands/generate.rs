@@ -23,7 +23,7 @@ pub enum GenerateCommand {
     Openapi,
 }
 
-/// Generates the requested output from `program`, the definition of the whole command line.
+/// Generates the requested output. `program` is the definition of the whole `tenfour` command line.
 pub fn run(command: GenerateCommand, mut program: clap::Command) -> Result<()> {
     match command {
         GenerateCommand::Completion { shell } => {

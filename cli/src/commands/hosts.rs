@@ -9,8 +9,8 @@ use tenfour_placement::Node;
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint};
 use tenfour_types::NodeId;
 
-/// Host names by node id, taken from the shared configuration file and from the host sections that
-/// `tenfour join` stores in the cluster configuration.
+/// Host names by node id. They come from two sources: the configuration file that all hosts share,
+/// and the `[[host]]` sections that `tenfour join` stores in the cluster configuration.
 pub struct HostNames(BTreeMap<NodeId, String>);
 
 impl HostNames {

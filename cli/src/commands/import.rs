@@ -27,23 +27,25 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Subcommands of `tenfour import`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ImportCommand {
-    /// Start copying a bucket. Clients can use the bucket in this cluster as soon as this command
-    /// returns.
+    /// Start copying a bucket from another object store. Clients can use the bucket in this cluster
+    /// as soon as this command returns.
     ///
     /// Run the command again to change the rate limits of a running import. Once the copy is done,
-    /// running it again retries failed keys and copies the source's new versions, tags and Object
-    /// Lock settings.
+    /// running the command again retries the keys that failed. It also copies new versions, tags
+    /// and Object Lock settings from the source.
     Start(Box<StartArguments>),
     /// Show the progress of imports.
     Status {
         /// Show only this bucket.
         #[arg(long, value_parser = BucketName::new)]
         bucket: Option<BucketName>,
-        /// Show the progress until the copy is done; exit status 1 if it is incomplete.
+        /// Keep showing the progress until the copy is done. Exits with status 1 if the copy is
+        /// incomplete.
         #[arg(long)]
         wait: bool,
     },
-    /// Compare every version at the source with its copy; exit status 1 if any is missing or differs.
+    /// Compare every object version at the source with its copy. Exits with status 1 if a copy is
+    /// missing or differs.
     Verify {
         /// The bucket in this cluster.
         #[arg(long, value_parser = BucketName::new)]
@@ -74,8 +76,8 @@ pub enum ImportCommand {
         #[arg(long)]
         forget_deletions: bool,
     },
-    /// Import MinIO's users, groups, policies and service accounts, with their access keys; exit
-    /// status 1 if any is skipped.
+    /// Import MinIO's users, groups, policies and service accounts, with their access keys. Exits
+    /// with status 1 if any of them is skipped.
     ///
     /// Existing users, groups and policies are never overwritten, so the command is safe to repeat.
     Iam(iam::IamArguments),
@@ -162,7 +164,8 @@ fn recorded_deletions_notice(name: &BucketName) -> String {
     )
 }
 
-/// Returns the buckets whose import was cancelled and that still keep tombstones for deleted keys.
+/// Returns the buckets that still record deleted keys (as tombstones) after their import was
+/// cancelled.
 fn buckets_with_cancelled_import(config: &Config) -> Vec<BucketName> {
     let buckets = config.buckets_with_document(TOMBSTONES_DOCUMENT);
     buckets

@@ -1,4 +1,5 @@
-//! `tenfour remote`: manages the S3 endpoints that buckets are imported from or replicated to.
+//! `tenfour remote`: manages remotes, the external S3 endpoints that buckets are imported from or
+//! replicated to.
 
 use super::admin::MasterKeyArguments;
 use super::session::{Session, noteln, outln};
@@ -116,13 +117,15 @@ async fn add(session: &Session, arguments: AddArguments) -> Result<()> {
 
 async fn check_credentials(client: &RemoteClient) -> Result<(), RemoteError> {
     match client.request(Method::GET, "", "").send().await {
-        // The credentials are valid, but may not list buckets. They may be limited to some buckets.
+        // The credentials are valid, but lack permission to list buckets. Accept them, since they
+        // may be restricted to specific buckets.
         Err(RemoteError::Status { code, .. }) if code == "AccessDenied" => Ok(()),
         result => result.map(drop),
     }
 }
 
-/// Returns advice for common mistakes with TLS, to append to the error; empty if there is none.
+/// Returns advice about a common TLS mistake, to append to the error message. Returns an empty
+/// string if the error suggests no such mistake.
 fn connection_hint(url: &str, error: &RemoteError) -> &'static str {
     match error {
         RemoteError::Unreachable(reason) if reason.contains("UnknownIssuer") => {

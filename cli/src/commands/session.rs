@@ -1,9 +1,9 @@
 //! The execution context of `status`, `top` and the `admin` commands: access to the cluster, and a
 //! destination for their output.
 //!
-//! A command runs either in the operator's process, with the cluster key, or inside a gateway for a
-//! caller of the admin API. A command must therefore print and access local resources only through
-//! its session.
+//! A command runs either in the operator's process, with the cluster key, or inside a gateway, on
+//! behalf of an admin API caller. A command must therefore use only its session to print and to
+//! access local resources.
 
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
@@ -188,9 +188,9 @@ impl Session {
         self.0.metadata.get_or_try_init(open).await.cloned()
     }
 
-    /// Returns the master keys and the external key management services. Inside a gateway, these
-    /// are that gateway's own. Otherwise they come from this host's gateway configuration, and
-    /// `master_key_file` overrides the master keys.
+    /// Returns the master keys and the external key management services. Inside a gateway, returns
+    /// that gateway's own. Otherwise reads them from this host's gateway configuration, and
+    /// `master_key_file` overrides the configured master keys.
     pub fn keys_config(&self, master_key_file: Option<&Path>) -> Result<KeysConfig> {
         let cluster = match &self.0.access {
             Access::Direct(cluster) => cluster,
@@ -253,8 +253,8 @@ impl Session {
         })
     }
 
-    /// Returns request metrics by gateway name: those of the gateway that runs the command or,
-    /// outside a gateway, those of this host's gateways.
+    /// Returns request metrics by gateway name. Inside a gateway, they cover only that gateway.
+    /// Otherwise they cover this host's gateways.
     pub async fn request_metrics(&self) -> BTreeMap<String, RequestMetrics> {
         match &self.0.access {
             Access::Gateway(host, _) => [(
@@ -273,7 +273,7 @@ impl Session {
     }
 
     /// Prompts the operator for a line of input. Inside a gateway there is no terminal, so this
-    /// fails with an error that tells the caller to confirm by passing `confirm_flag`.
+    /// fails, and the error tells the caller to pass `confirm_flag` instead.
     pub fn prompt(&self, question: &str, confirm_flag: &str) -> Result<String> {
         if self.is_in_gateway() {
             bail!("nothing was changed; to confirm, run the command again with {confirm_flag}");

@@ -34,12 +34,13 @@ use tenfour_types::{DiskId, NodeId};
 /// Options of `tenfour status`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StatusArguments {
-    /// For monitoring: print one line saying whether the cluster can tolerate losing N more nodes
-    /// and one metadata replica. Exits with status 1 if not.
+    /// For monitoring: print one line that says whether the cluster can tolerate losing N more
+    /// nodes and one metadata replica. Exits with status 1 if it cannot.
     #[arg(id = "check", long = "check", value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_nodes: Option<usize>,
-    /// Like --check, but for N more disks. A cluster with fewer than three metadata replicas
-    /// passes if all of them are up, unless --check is also given with N > 0.
+    /// Like --check, but for N more disks. A cluster with fewer than three metadata replicas cannot
+    /// lose one, but still passes if all of them are up. This exception does not apply if --check
+    /// is also given with N > 0.
     #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_disks: Option<usize>,
     /// Also show the gateways' internal counters, and the next free node and disk ids.
@@ -60,7 +61,6 @@ impl StatusArguments {
     }
 }
 
-/// Reports the cluster's status.
 pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
     if let Some(required) = arguments.required_tolerance() {
         return check::run(session, required).await;
@@ -70,7 +70,7 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
     let used_ids = UsedIds::fetch(&metadata).await?;
     report.print(session);
     // Scripts written for earlier releases parse the counter tables in the output of `status
-    // --data`.
+    // --data`. Print the tables whenever such a script may be reading.
     let is_read_by_script = session.local_cluster_dir().is_some() && !stdout().is_terminal();
     if let Some(counters) = &report.counters
         && (arguments.verbose || is_read_by_script)
@@ -342,7 +342,7 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
     session.print("");
 }
 
-/// Prints the gateways' counters since startup, by transport and by stage.
+/// Prints the gateways' counters since startup, by transport and by request-processing stage.
 fn print_counter_tables(session: &Session, counters: &Counters) {
     let counter_value = |name: &str| counters.get(name).copied().unwrap_or(0);
     session.print("");

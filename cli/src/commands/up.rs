@@ -62,8 +62,8 @@ pub struct UpArguments {
     /// Transport for shards.
     #[command(flatten)]
     pub fabric: FabricArguments,
-    /// ETag algorithm: `md5` or `fast`. `fast` costs no extra CPU time, but its ETags are not the
-    /// MD5 of the data, which some clients expect.
+    /// ETag algorithm: `md5` or `fast`. The `fast` algorithm costs no extra CPU time, but breaks
+    /// clients that expect the ETag to be the MD5 of the data.
     #[arg(long, value_name = "KIND", default_value = "md5", value_parser = ["md5", "fast"])]
     pub etag: String,
     /// Erasure encoder: auto, cpu, gpu, or the name of a CPU encoder.
@@ -124,8 +124,8 @@ pub struct UpArguments {
     /// action and outcome. Additional gateways write their own files in the same directory.
     #[arg(long, value_name = "FILE")]
     pub audit_log: Option<PathBuf>,
-    /// File with the master key, which wraps the objects' encryption keys. If omitted, one is
-    /// generated and stored in the cluster's directory.
+    /// File with the master key, which wraps the objects' encryption keys. If omitted, a master key
+    /// is generated and stored in the cluster's directory.
     #[arg(long, value_name = "FILE")]
     pub master_key_file: Option<PathBuf>,
     /// Size of the nodes' segment files.
@@ -193,7 +193,8 @@ impl UpArguments {
         })
     }
 
-    /// Reads and validates the event targets. Paths are made absolute for the gateway processes.
+    /// Reads and validates the targets for bucket notifications. Makes their paths absolute,
+    /// because the gateway processes will open them.
     fn read_notification_targets(&self) -> Result<Vec<EventsSection>> {
         let Some(file) = &self.events else {
             return Ok(Vec::new());

@@ -1,8 +1,8 @@
 //! The demo's independent verifier: a separate process that reads objects over S3 and compares
 //! every byte with the original.
 //!
-//! The verifier shares nothing with the writing process except a list of keys. For each key, the
-//! list gives the source file or the seed from which the content was generated.
+//! The verifier shares nothing with the writing process except a list of object keys. For each key,
+//! the list gives either the source file or the seed that generated the content.
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
@@ -15,13 +15,13 @@ use tenfour_types::TimeScale;
 /// Number of objects read concurrently.
 const CONCURRENCY: usize = 16;
 
-/// Options of the hidden command `demo-verify_object`.
+/// Options of the hidden command `demo-compare`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct CompareArguments {
     /// JSON file that lists the objects.
     #[arg(long)]
     pub list: PathBuf,
-    /// Factor by which all timeouts are multiplied; must match the cluster's.
+    /// Factor by which all timeouts are multiplied. It must equal the factor that the cluster uses.
     #[arg(long, default_value_t = TimeScale::default())]
     pub timeout_scale: TimeScale,
 }
@@ -45,7 +45,6 @@ pub struct StoredObject {
     pub content: Content,
 }
 
-/// The source of an object's content.
 #[derive(Serialize, Deserialize, Clone)]
 pub enum Content {
     File(PathBuf),

@@ -21,8 +21,8 @@ pub struct DemoArguments {
     /// Transport for shards.
     #[command(flatten)]
     pub fabric: FabricArguments,
-    /// Random seed that determines which nodes are killed and what data is generated. If omitted, a
-    /// seed is chosen at random and printed.
+    /// Seed that determines which nodes are killed and what data is generated. If omitted, a seed
+    /// is chosen at random and printed.
     #[arg(long, value_name = "NUMBER")]
     pub seed: Option<u64>,
     /// Keep the cluster's directory afterwards.

@@ -1,5 +1,6 @@
-//! The demo step that uses tenfour's native protocol instead of HTTP. It reads a batch of small
-//! objects in one call, and reads ranges of a large object with one-sided reads.
+//! The demo step that uses tenfour's native (RDMA) protocol instead of HTTP. It reads a batch of
+//! small objects in one call. It also reads ranges of a large object with one-sided reads, in which
+//! the client copies directly from the gateway's memory.
 
 use super::compare::{Content, StoredObject, VerificationInput};
 use anyhow::{Context, Result, ensure};
@@ -11,9 +12,9 @@ use tenfour_client::native::{Client, ClientConfig, GetItem, OpenOptions};
 const RANGE_BYTES: usize = 4096;
 const RANGE_COUNT: u64 = 1000;
 
-/// Reads generated objects over the gateway's shared-memory socket. Reads ranges of the first,
-/// large object through an object handle, and all other objects as one batch. Verifies the data,
-/// and returns a summary.
+/// Reads and verifies generated objects over the gateway's shared-memory socket, and returns a
+/// summary. The first object is the large one, and is read in ranges through an object handle. All
+/// other objects are read as one batch.
 pub(super) async fn run(
     socket: &Path,
     object_list: &VerificationInput,

@@ -318,9 +318,9 @@ impl<'a> Demo<'a> {
         Ok(stripe_rows.iter().map(|row| row.id).collect())
     }
 
-    /// Waits until every shard is on its assigned node. If a node is too slow to store a shard,
-    /// another node holds the shard until repair moves it. That node then has two shards of one
-    /// stripe, so killing four nodes could lose more than four shards.
+    /// Waits until every shard is on its assigned node. If a node is too slow to store a shard, a
+    /// substitute node holds the shard until repair moves it. The substitute then has two shards of
+    /// one stripe, so killing four nodes could lose more than four shards.
     async fn wait_for_shards_on_assigned_nodes(&self) -> Result<()> {
         let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
         loop {

@@ -27,8 +27,8 @@ fn run_bench_expecting_success(arguments: &[&str]) -> String {
 
 #[test]
 fn fabric_bench_runs_on_shm_and_tcp() {
-    // The benchmark uses all cores. A `TestDirectory` holds the cluster lock, which keeps other
-    // tests from starting a cluster meanwhile.
+    // The benchmark uses all cores. A `TestDirectory` holds a lock that keeps other tests from
+    // starting a cluster while the benchmark runs.
     let _cluster_lock = TestDirectory::new();
     let stdout = run_bench_expecting_success(&[
         "fabric",

@@ -39,7 +39,7 @@ fn small_demo_passes() {
     );
 }
 
-/// Lists the files under `dir` that have any group or other permissions.
+/// Lists the files under `dir` that grant any permission to the group or to other users.
 fn non_private_files(dir: &Path) -> String {
     let output = Command::new("find")
         .arg(dir)

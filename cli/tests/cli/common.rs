@@ -16,7 +16,6 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Allows only one cluster at a time: a cluster has 18 processes, and test machines are small.
 static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
-/// The binary under test.
 pub fn tenfour_binary() -> &'static str {
     env!("CARGO_BIN_EXE_tenfour")
 }
@@ -32,8 +31,8 @@ pub struct TestCluster {
     _stdout: BufReader<ChildStdout>,
 }
 
-/// A temporary directory for one test. This value holds `CLUSTER_LOCK` until dropped, so that no
-/// other test in this binary starts a cluster meanwhile.
+/// A temporary directory for one test. Holds `CLUSTER_LOCK` until dropped, so that no other test in
+/// this binary starts a cluster meanwhile.
 pub struct TestDirectory {
     _cluster_lock_guard: MutexGuard<'static, ()>,
     dir: TempDir,
@@ -59,8 +58,8 @@ impl TestCluster {
             .unwrap_or_else(|startup_log| panic!("the cluster did not start: {startup_log}"))
     }
 
-    /// Like `start`, with extra environment variables that the cluster's processes inherit. If the
-    /// cluster does not start, returns the standard error of `tenfour up` as the error.
+    /// Like `start`, but passes extra environment variables to the cluster's processes. If the
+    /// cluster does not start, the error holds the standard error output of `tenfour up`.
     pub fn try_start(
         test_dir: &TestDirectory,
         gateway_count: u16,
@@ -130,7 +129,8 @@ impl TestCluster {
         self.shut_down();
     }
 
-    /// Returns the pids of this cluster's processes that run `role`, as found in /proc.
+    /// Returns the pids of this cluster's processes that have the given role: `gateway`, `meta` or
+    /// `node`.
     pub fn pids(&self, role: &str) -> Vec<u32> {
         self.processes(role)
             .into_iter()
@@ -138,7 +138,7 @@ impl TestCluster {
             .collect()
     }
 
-    /// Returns the pids of the nodes with the given numbers.
+    /// Returns the pids of the given storage nodes. Node number 5 is the process `node-05`.
     pub fn node_pids(&self, node_numbers: &[u32]) -> Vec<u32> {
         node_numbers
             .iter()
@@ -146,8 +146,8 @@ impl TestCluster {
             .collect()
     }
 
-    /// Returns the pid of the process whose directory is called `name`, such as `meta-1`, as a list
-    /// of one. The list is empty if that process is not running.
+    /// Returns the pid of the process called `name`, such as `meta-1`, in a one-element list. The
+    /// list is empty if that process is not running.
     pub fn pids_by_name(&self, name: &str) -> Vec<u32> {
         let dir = self.dir.join(name);
         let role = name.split('-').next().unwrap_or_default();
@@ -158,7 +158,8 @@ impl TestCluster {
             .collect()
     }
 
-    /// Returns the pid and configuration file of each process with this role.
+    /// Scans `/proc` for this cluster's processes with the given role. Returns the pid and
+    /// configuration file path of each.
     fn processes(&self, role: &str) -> Vec<(u32, PathBuf)> {
         let mut processes = Vec::new();
         for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
@@ -180,7 +181,7 @@ impl TestCluster {
         processes
     }
 
-    /// Returns a process's log.
+    /// Returns the process's log, or an empty string if the log cannot be read.
     pub fn log(&self, process_name: &str) -> String {
         std::fs::read_to_string(self.dir.join("logs").join(format!("{process_name}.log")))
             .unwrap_or_default()
@@ -197,7 +198,8 @@ impl TestCluster {
         }
     }
 
-    /// Starts `tenfour exporter` on a free port. Returns the process and its address.
+    /// Starts the metrics exporter (`tenfour exporter`) on a free port. Returns the process and its
+    /// `host:port` address.
     pub fn start_exporter(&self) -> (ChildGuard, String) {
         let mut command = Command::new(tenfour_binary());
         command
@@ -248,7 +250,8 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Sends a signal, given as an argument of `kill` such as `-TERM`.
+/// Sends a signal to each process. `signal_flag` is an option of the `kill` command, such as
+/// `-TERM`.
 pub fn send_signal(pids: &[u32], signal_flag: &str) {
     let pids = pids.iter().map(u32::to_string);
     let status = Command::new("kill")
@@ -323,8 +326,9 @@ pub fn python_tool(name: &str) -> Option<PathBuf> {
     installed_tool(&format!("venv/bin/{name}"))
 }
 
-/// Returns the path of a tool that `./check` installs under `target`. If the tool is missing,
-/// panics in CI. Elsewhere, prints a message and returns `None`, so that the caller skips the test.
+/// Returns the path of a tool that `./check` installs in Cargo's `target` directory. A missing tool
+/// causes a panic in CI. Outside CI, this function prints a message and returns `None`, so that the
+/// caller skips the test.
 pub fn installed_tool(path: &str) -> Option<PathBuf> {
     let tool = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../target")

@@ -17,7 +17,7 @@ fn get_transport_header(cluster: &TestCluster, key: &str) -> String {
 fn put_and_verify(cluster: &TestCluster, key: &str) {
     let client = cluster.client(0, "moved");
     block_on(async {
-        // The bucket already exists after a restart.
+        // Ignore the error: after a restart, the bucket already exists.
         let _ = client.create_bucket().await;
         client
             .put(key, Pattern::new(4, 200_000))
@@ -38,7 +38,8 @@ fn status_json(cluster: &TestCluster) -> serde_json::Value {
     serde_json::from_slice(&output.expect("status").stdout).expect("JSON")
 }
 
-/// `auto` selects shared memory on one machine. With `tcp`, the same cluster uses only TCP.
+/// On a single machine, `--fabric auto` selects shared memory. After a restart with `--fabric tcp`,
+/// the same cluster uses only TCP.
 #[test]
 fn transport_used_is_reported() {
     let temp_dir = TestDirectory::new();
@@ -101,8 +102,8 @@ fn unavailable_fabric_is_reported_before_startup() {
     );
 }
 
-/// The script `plain_text.py` captures network traffic in its own network namespace, so this test
-/// requires root.
+/// Runs `plain_text.py`, which starts a cluster and searches for the plaintext of encrypted
+/// objects. The script captures traffic in its own network namespace, so this test requires root.
 #[test]
 fn plaintext_is_absent_from_network_disks_logs_and_memory() {
     let Some(python) = python_tool("python") else {

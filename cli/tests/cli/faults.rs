@@ -129,8 +129,8 @@ fn duplicate_gateway_name_is_reported() {
     });
 }
 
-/// Returns each failpoint, with the content that the object must have after a crash there. `NAME:N`
-/// crashes the Nth time that the failpoint is reached.
+/// Returns each failpoint, with the content that the object must have after a crash there. A
+/// failpoint of the form `NAME:N` crashes the gateway the Nth time that it reaches `NAME`.
 fn crash_points() -> Vec<(String, ExpectedContent)> {
     let pre_commit_points = failpoints::NAMES
         .iter()
@@ -274,8 +274,8 @@ async fn has_new_version(
     }
 }
 
-/// Uses strace to check that every node that stores a shard calls `fdatasync` after the PUT is sent
-/// and before it is acknowledged.
+/// Uses strace to check that each node that stores a shard calls `fdatasync` between the start of
+/// the PUT and its acknowledgement.
 #[test]
 fn flushes_of_all_shards_precede_the_response() {
     if Command::new("strace").arg("-V").output().is_err() {
@@ -287,8 +287,8 @@ fn flushes_of_all_shards_precede_the_response() {
         return;
     }
     let test_dir = TestDirectory::new();
-    // Nodes are slow under strace. Raise the timeouts, so that the gateway does not send any shard
-    // to a substitute node.
+    // Nodes are slow under strace. Raise the timeouts, so that the gateway does not give up on a
+    // slow node and send its shard to another node.
     let cluster = TestCluster::start(&test_dir, 1, &["--timeout-scale", "10"]);
     let client = cluster.client(0, "flushed");
     block_on(client.create_bucket()).expect("failed to create the bucket");
@@ -321,7 +321,7 @@ fn flushes_of_all_shards_precede_the_response() {
         strace.wait().expect("strace");
         let trace = std::fs::read_to_string(&log_path).expect("failed to read the strace log");
         let flushed_count = count_flushed_nodes(&trace, &node_pids, started_at, responded_at);
-        // Background work may make nodes flush that hold no shard of this object.
+        // Nodes that hold no shard of this object may flush too, because of background work.
         assert!(
             flushed_count >= shard_count,
             "PUT of {object_bytes} bytes: expected {shard_count} nodes to flush between {started_at} and {responded_at}:\n{trace}"

@@ -16,13 +16,12 @@ const CLIENT_COUNT: u64 = 3;
 const OBJECTS_PER_CLIENT_MAX: u64 = 400;
 /// A client stops writing once this many of its PUTs have been rejected for lack of space.
 const REJECTIONS_PER_CLIENT_MAX: usize = 3;
-/// Delay after a rejected PUT. It is longer than the time for which a gateway remembers that a disk
-/// is full.
+/// Delay after a rejected PUT. It is long enough for the gateway to forget that a disk was full.
 const RETRY_DELAY: Duration = Duration::from_secs(6);
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Launcher script that gives small disks to nodes 1 to 5, medium disks to nodes 6 to 11, and large
-/// disks to nodes 12 to 14.
+/// Wrapper script through which `tenfour up` starts each process. It gives small disks to nodes 1
+/// to 5, medium disks to nodes 6 to 11, and large disks to nodes 12 to 14.
 const LAUNCHER_SCRIPT: &str = r#"#!/bin/sh
 name=$1; shift
 case $name in

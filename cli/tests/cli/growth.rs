@@ -1,6 +1,6 @@
 //! Grows a cluster from 3 to 15 nodes under client load, then drains one node and replaces another.
 //! All objects must stay intact, and the amount of data moved must be close to the theoretical
-//! minimum. A further test moves a metadata replica.
+//! minimum. Also tests removing a node and moving a metadata replica.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, retry_until_success,
@@ -331,8 +331,8 @@ fn metadata_replica_moves_to_another_machine() {
     };
     assert!(output.contains("has replaced 1 as a voter"), "{output}");
 
-    // Replica 1 is no longer a member, so the cluster must survive losing it and, below, one of the
-    // three current members.
+    // Pause replica 1, which is no longer a member. The cluster must still tolerate the loss of one
+    // of its three current members, which the test checks below.
     send_signal(&cluster.pids_by_name("meta-1"), "-STOP");
     let started_at = Instant::now();
     loop {

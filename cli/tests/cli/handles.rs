@@ -1,6 +1,5 @@
-//! Tests object handles (open objects) against real processes: with a paused gateway, a killed
-//! gateway, and a gateway of an earlier release. Also tests how `status` and the metrics report
-//! handles.
+//! Tests object handles (open objects) against real gateway processes: a paused one, a killed one,
+//! and one from an earlier release. Also tests how `tenfour status` and the metrics report handles.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use crate::common::{
@@ -89,7 +88,8 @@ pub async fn assert_fallback_on_old_gateway(cluster: &TestCluster) {
 fn assert_metrics_of_one_handle(cluster: &TestCluster) {
     let (_exporter, address) = cluster.start_exporter();
     let page = http_get(&address, "/metrics");
-    // The gateway's in-memory copy of a loaded object adds 12 bytes of checksums to each KiB.
+    // Loading an object copies it into the gateway's memory, and adds 12 bytes of checksums to each
+    // KiB.
     let loaded_bytes = OBJECT_BYTES + OBJECT_BYTES / 1024 * 12;
     for (name, expected) in [
         ("open_handles", 1),

@@ -102,8 +102,8 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
             && status["worst_stripe_survives"] == 3
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
-    // Also wait until the count of rebuilt shards is above zero. Nodes report it only with their
-    // next heartbeat.
+    // Wait for the count of rebuilt shards as well. That count lags behind the repair, because
+    // nodes report it only with their next heartbeat.
     let status_after = wait_for_status(&cluster, "repair has finished", |status| {
         is_fully_redundant(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
@@ -397,7 +397,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     send_signal(&[node.0.id()], "-TERM");
     assert!(node.0.wait().expect("the node should exit").success());
 
-    // Delay every open of the second disk's first segment file by half an hour.
+    // Simulate a slow disk: strace delays every `open` of its first segment file by half an hour.
     let mut strace_command = Command::new("strace");
     strace_command
         .args(["-f", "-q", "-o", "/dev/null", "-P"])
@@ -498,8 +498,8 @@ fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
     send_signal(&paused_pids, "-CONT");
 }
 
-/// Simulates bit rot by flipping a bit in every third 4 KiB block of a disk's segments, skipping
-/// all-zero blocks. Returns the number of flipped bits.
+/// Simulates bit rot: flips one bit in every third 4 KiB block of the disk's segment files, except
+/// in all-zero blocks. Returns the number of flipped bits.
 fn corrupt_segments(dir: &Path) -> usize {
     let mut flip_count = 0;
     for entry in std::fs::read_dir(dir)
@@ -529,8 +529,8 @@ fn corrupt_segments(dir: &Path) -> usize {
     flip_count
 }
 
-/// Below feature level `VERIFY_AT_READER_LEVEL`, the node verifies the checksums of the data that
-/// it serves. From that level on, the gateway verifies them. This test covers both cases.
+/// Below feature level `VERIFY_AT_READER_LEVEL`, a node verifies the checksums of the data that it
+/// serves. At that level and above, the gateway verifies them instead. This test covers both cases.
 #[test]
 fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
     for feature_level in [VERIFY_AT_READER_LEVEL.0 - 1, Level::NEWEST.0] {

@@ -1,4 +1,5 @@
-//! Tests host names: processes that start before the names resolve, and hosts that change address.
+//! Tests host name resolution: processes start before the names resolve, and hosts change their
+//! addresses.
 //!
 //! Each process runs with a test file mounted over `/etc/hosts`, and resolves names only through
 //! that file. Mounting requires root.
@@ -22,8 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const BIND_MOUNT_SCRIPT: &str = "mount --bind \"$0\" /etc/hosts && mount --bind \"$1\" /etc/nsswitch.conf && shift && exec \
      \"$@\"";
 
-/// The files of a cluster whose processes use a private hosts file, and the first of the processes'
-/// three consecutive ports (metadata replica, node, gateway).
+/// A cluster whose processes use a private hosts file. Its metadata replica, node and gateway
+/// listen on three consecutive ports, in that order, starting at `first_port`.
 struct NamedHostCluster {
     dir: TestDirectory,
     first_port: u16,
@@ -96,7 +97,8 @@ impl NamedHostCluster {
         }
     }
 
-    /// Returns the gateway's response to `/-/ready`.
+    /// Returns the gateway's raw HTTP response to `/-/ready`, or an empty string if the request
+    /// fails.
     fn fetch_readiness(&self) -> String {
         let probe = || {
             let mut stream = TcpStream::connect(("127.0.0.1", self.first_port + 2))?;

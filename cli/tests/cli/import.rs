@@ -1,6 +1,6 @@
-//! Tests bucket imports from a real MinIO, under client load and with processes being killed, and
-//! from tenfour itself. `import_clients.py` simulates the clients, and keeps a model of what each
-//! bucket must contain.
+//! Tests bucket imports from two sources: a real MinIO, and tenfour itself. The import from MinIO
+//! runs under client load, while processes are killed. `import_clients.py` simulates the clients,
+//! and keeps a model of what each bucket must contain.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, python_tool, send_signal,
@@ -25,8 +25,8 @@ struct ImportFixture {
     python: PathBuf,
 }
 
-/// Runs `tenfour`, splitting `command_line` at spaces into arguments. `secret_key` is the remote's secret
-/// key, used by `remote add`.
+/// Runs the tenfour binary with the space-separated arguments in `command_line`. `secret_key`
+/// belongs to the remote store, and is used by `remote add`.
 fn run_tenfour(cluster: &TestCluster, secret_key: &str, command_line: &str) -> Output {
     Command::new(tenfour_binary())
         .args(command_line.split(' '))
@@ -85,7 +85,7 @@ impl ImportFixture {
         );
     }
 
-    /// Creates a read-only user in MinIO, and imports it.
+    /// Creates a read-only user in MinIO, and imports that user into the cluster.
     fn import_read_only_user(&self) {
         for line in [
             "user add minio reader reader-secret",
@@ -101,9 +101,9 @@ impl ImportFixture {
         ));
     }
 
-    /// Reads an object that has not been copied yet through an object handle. A handle pins a
-    /// version that is stored in this cluster, so opening it waits until the object has been
-    /// copied.
+    /// Opens a handle to an object that the import has not copied yet, and reads through the
+    /// handle. A handle can only pin a version that this cluster stores, so the open waits until
+    /// the object has been copied.
     async fn read_through_a_handle(&self) {
         let gateway_config: GatewayFile =
             config::read(&self.cluster.dir.join("gateway-1/config.toml")).expect("a configuration");
@@ -135,7 +135,7 @@ impl ImportFixture {
         });
     }
 
-    /// Repeats the `tenfour` command `line` until its JSON output satisfies `condition`.
+    /// Repeats the tenfour command in `line` until its JSON output satisfies `condition`.
     fn wait_until(&self, line: &str, condition: impl Fn(&Value) -> bool) {
         let started_at = Instant::now();
         loop {
@@ -179,7 +179,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     ));
 
     // At 1 byte per second, the background copy makes no progress, so every client read must be
-    // served from the source.
+    // served from MinIO.
     for bucket in BUCKETS {
         let result = fixture.tenfour(&import_start_line(bucket, "--bandwidth 1 --concurrency 1"));
         assert!(
@@ -230,7 +230,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     let mut clients = fixture.start_client_phase("work");
     // Split metadata group 1 during the import. That group also stores the import's progress.
     fixture.tenfour("admin split-group 1 --yes");
-    // Kill gateways during the import. `tenfour up` restarts them.
+    // Kill gateways during the import. The cluster's supervisor restarts them.
     for name in ["gateway-1", "gateway-2", "gateway-1"] {
         std::thread::sleep(Duration::from_secs(3));
         send_signal(&fixture.cluster.pids_by_name(name), "-KILL");

@@ -8,8 +8,7 @@ use std::process::Command;
 use tenfour_ops::dates::iso_date;
 use tenfour_report::units::now_ms;
 
-/// The secret key of all test users and service accounts. It has the minimum length that MinIO
-/// accepts.
+/// The secret key of all test users and service accounts. It is as short as MinIO allows.
 const SECRET_KEY: &str = "a b+c/d=";
 
 fn statement(effect: &str, actions: &[&str], resource: &str) -> Value {
@@ -124,7 +123,7 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
         .collect()
 }
 
-/// Runs `tenfour run_import_iam iam`. Returns whether it succeeded, and its JSON report.
+/// Runs `tenfour import iam`. Returns whether it succeeded, and its JSON report.
 fn run_import_iam(cluster: &TestCluster, export: &Path, options: &[&str]) -> (bool, Value) {
     let output = Command::new(tenfour_binary())
         .args(["import", "iam", "--json", "--data"])
@@ -149,15 +148,15 @@ fn imported_keys_have_the_rights_that_they_had_in_minio() {
     let export = minio.path().join("minio-iam-info.zip");
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
 
-    // Without --root-user, root's two service accounts are skipped.
+    // Without `--root-user`, the import skips the two service accounts of MinIO's root user.
     let (succeeded, dry_run) = run_import_iam(&cluster, &export, &["--dry-run"]);
     assert!(!succeeded && dry_run["skipped"] == 2, "{dry_run:#}");
     let (_, first_run) = run_import_iam(&cluster, &export, &[]);
     assert_eq!(first_run["items"], dry_run["items"]);
     assert_eq!(first_run["unchanged"], 0);
 
-    // Export again. MinIO orders list entries differently in each export, and the import must still
-    // report them as unchanged.
+    // Export again. MinIO orders the elements of lists differently in each export. The import must
+    // still report the already imported items as unchanged.
     std::fs::remove_file(&export).expect("failed to remove the export");
     run_mc_admin(&minio, "cluster iam export minio");
     let (succeeded, second_run) =

@@ -1,6 +1,6 @@
-//! Tests `tenfour join` in a cluster where each host has its own configuration files. The metadata
-//! replicas are destroyed one after another. A single `tenfour join` command must replace each with
-//! a machine at a new address, without any file being edited.
+//! Tests `tenfour join` in a cluster where each host has its own configuration files. The test
+//! destroys the metadata replicas one after another. For each, a single `tenfour join` must bring
+//! in a replacement at a new address, and no file may need editing.
 
 use crate::common::{
     ChildGuard, TestDirectory, block_on, retry_until_success, send_signal, tenfour_binary,
@@ -18,8 +18,8 @@ use tenfour_types::MetaGroupId;
 /// Timeout for each wait; long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The shared configuration. The placeholder `ETC` is replaced with each host's configuration
-/// directory.
+/// The `cluster.toml` of every host. The placeholder `ETC` is replaced with that host's
+/// configuration directory.
 const CONFIG_TEMPLATE: &str = r#"
 [cluster]
 id = "000000000000000000000000000000a7"
@@ -139,8 +139,8 @@ impl SimulatedHosts {
             .expect("failed to run the command")
     }
 
-    /// Waits until exactly these replicas are voters. Connects with the unedited configuration file
-    /// of the host `store`.
+    /// Waits until exactly the replicas with these ids are voters in metadata groups 0 and 1.
+    /// Connects with the unedited configuration file of the host `store`.
     fn wait_for_voters(&self, expected_voters: &[u64]) {
         let config_path = self.config_dir("store").join("cluster.toml");
         let check_voters = || {
@@ -167,8 +167,8 @@ impl SimulatedHosts {
         );
     }
 
-    /// Waits until the host `store` has cached exactly the replica addresses
-    /// `127.78.0.{last_octet}` in its `metadata-replicas` file.
+    /// Waits until the `metadata-replicas` cache file of the host `store` lists exactly the
+    /// addresses `127.78.0.N`, for each `N` in `last_octets`.
     fn wait_for_cached_replicas(&self, last_octets: &[u32]) {
         let cache_file = self.config_dir("store").join("metadata-replicas");
         let expected_addresses: BTreeSet<String> = last_octets

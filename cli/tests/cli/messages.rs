@@ -28,8 +28,8 @@ fn io_errors_name_the_path() {
     let (key_file, regular_file) = (temp_path("cluster.key"), temp_path("a-file"));
     std::fs::write(&key_file, "5e".repeat(32)).expect("failed to write the cluster key");
     std::fs::write(&regular_file, "").expect("failed to create the file");
-    // Use a path below a regular file, which even root cannot open. Missing permissions would not
-    // stop root.
+    // Use a path below a regular file, because even root cannot open that. Removing permissions
+    // from a file would not stop root.
     let invalid_path = format!("{regular_file}/below");
     let write_config = |name: &str, options: &str, key_file: &str| {
         let config_path = temp_path(name);

@@ -1,5 +1,5 @@
-//! Tests observability of a running cluster: slow disk detection, metrics, traces, logs and the
-//! support bundle.
+//! Tests the observability of a running cluster: slow disk detection, metrics, traces, logs, and
+//! the diagnostic archive that `tenfour support` writes.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, http_get, send_signal,
@@ -48,7 +48,7 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
     output
 }
 
-/// Slows a node's disk by injecting a delay into each flush with strace.
+/// Makes one node's disk slow: strace delays each of the node's `fdatasync` calls.
 #[test]
 fn slow_disk_is_reported_within_a_minute() {
     if Command::new("strace").arg("-V").output().is_err() {
@@ -150,8 +150,8 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
     (url, body_receiver)
 }
 
-/// Returns the names of the metrics that the Grafana dashboards and Prometheus alerts in `deploy/`
-/// query.
+/// Returns the names of the metrics that are queried by the Grafana dashboards and Prometheus
+/// alerts in `deploy/`.
 fn referenced_metrics() -> BTreeSet<String> {
     let deploy_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let dashboards = std::fs::read_dir(deploy_dir.join("grafana"))
@@ -259,7 +259,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         assert!(client.get_bytes("none", None).await.is_err());
     });
 
-    // One PUT stores 14 shards. Each has a `store shard` span that names its disk.
+    // The PUT stores 14 shards. Each shard's write has a `store shard` span that names the disk.
     let mut traced_disk_ids = BTreeSet::new();
     while traced_disk_ids.len() < 14 {
         let trace_batch: Value = serde_json::from_str(
@@ -288,8 +288,8 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     }
 
     let (_exporter, exporter_address) = cluster.start_exporter();
-    // Ignore `tenfour_event_target_failing`, which is exported only if an event target is
-    // configured.
+    // Ignore `tenfour_event_target_failing`, which is exported only if a destination for bucket
+    // notifications is configured.
     let mut missing_metrics = referenced_metrics();
     assert!(missing_metrics.remove("tenfour_event_target_failing"));
     // The replication metrics need a replicated bucket, so `replication.py` checks them instead.
@@ -346,7 +346,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         has_debug_lines()
     });
 
-    // The support bundle has the expected files, and no secret key.
+    // The archive from `tenfour support` must contain the expected files, and no secret key.
     let archive_path = temp_dir.path().join("support.tar.gz");
     let output = run_tenfour(
         &cluster,

@@ -86,7 +86,8 @@ impl Minio {
         S3::new(&self.endpoint, "us-east-1", bucket, access_key, secret_key).expect("a client")
     }
 
-    /// The working directory of `mc`, for the files that it reads and writes.
+    /// Returns the working directory of `mc`. Relative paths in its arguments refer to this
+    /// directory.
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
@@ -143,9 +144,9 @@ impl Minio {
     }
 }
 
-/// Finds the directory that holds `minio` and `mc`. Searches `PATH` first, to which `./check`
-/// prepends the pinned versions, and then Cargo's `target` directory. Both programs must be in the
-/// same directory, because an `mc` on its own may be Midnight Commander.
+/// Finds the directory that holds `minio` and `mc`. Searches `PATH` first, and then Cargo's
+/// `target` directory. `./check` puts the pinned versions at the front of `PATH`. Both programs
+/// must be in the same directory, because an `mc` on its own may be Midnight Commander.
 fn find_program_dir() -> Option<PathBuf> {
     let find_in_path = |programs: &[&str]| {
         std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())

@@ -1,5 +1,5 @@
-//! Tests a running cluster as operators and load balancers see it: gateway startup, shutdown and
-//! startup failures, and admin commands.
+//! Tests a running cluster as operators and load balancers see it. Covers admin commands, and how
+//! gateways start, fail to start and shut down.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, send_signal, tenfour_binary,
@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
-/// Runs a command with `--data`, and returns its output.
+/// Runs a `tenfour` command against the cluster's data directory, and returns the command's output.
 fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
     let mut command = Command::new(tenfour_binary());
     command
@@ -43,8 +43,8 @@ fn output_text(output: &Output) -> String {
         .concat()
 }
 
-/// Returns the cluster's gateway leases, each with its gateway's name. The tests check them because
-/// a lease left behind by a stopped gateway would block garbage collection.
+/// Returns the leases that gateways hold in the metadata service, each with its gateway's name. A
+/// stopped gateway must release its lease, because a leftover lease would block garbage collection.
 fn gateway_leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
         let metadata = connect(
@@ -163,7 +163,8 @@ fn console_uses_its_own_port_and_s3_works_if_that_port_is_taken() {
         "{status:#}"
     );
 
-    // The extra gateway is configured with the same console port, which is in use.
+    // The extra gateway inherits the console port of the first gateway, so it finds that port in
+    // use.
     let launcher = ExtraGatewayLauncher {
         cluster: &cluster,
         test_dir: &test_dir,
@@ -195,8 +196,8 @@ fn gateways_drain_gracefully_and_release_leases() {
         },
     );
 
-    // A second gateway with the running gateway's name and port fails to bind, and must not affect
-    // the running gateway's lease.
+    // Start a second gateway with the name and port of the running one. It fails to bind the port,
+    // and must not affect the running gateway's lease.
     let log = launcher.start_expecting_failure(|gateway_config| {
         gateway_config.name = Some("gateway-1".to_owned());
     });
@@ -559,8 +560,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
             .enable_versioning()
             .await
             .expect("failed to enable versioning");
-        // Store 1020 versions, more than fit in one listing page. `kms usage` must not count the
-        // delete marker added afterwards as an object.
+        // Store 1020 versions, which is more than fit in one listing page, and then add a delete
+        // marker. `kms usage` must not count the delete marker as an object.
         let put_version = |_| shop_client.put("july", "x".to_owned());
         for _ in 0..20 {
             futures::future::try_join_all((0..51).map(put_version))
@@ -705,9 +706,9 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         9
     );
 
-    // Change the master key. `kms reseal` rewraps the encryption keys, and needs a file with both
-    // the old and the new master key. Afterwards, only the extra gateway, which has the new key,
-    // can decrypt.
+    // Change the master key. `kms reseal` rewraps the KMS keys, and needs a file that holds both
+    // the old and the new master key. Afterwards, only the extra gateway can decrypt, because only
+    // it has the new master key.
     let old_and_new_master_keys = format!("{master_key}\n{}\n", "5e".repeat(32));
     std::fs::write(&new_master_key_path, old_and_new_master_keys)
         .expect("failed to write the key file");

@@ -16,7 +16,8 @@ use tenfour_metadata_client::api::index::Usage;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
 
-/// Runs an admin command with `--data`. Returns whether it succeeded, and its output.
+/// Runs a `tenfour admin` command against the cluster. Returns whether it succeeded, and its
+/// standard output followed by its standard error.
 fn run_admin(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
     let output = Command::new(tenfour_binary())
         .arg("admin")
@@ -152,8 +153,9 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             "an overwrite should free the quota used by the old version"
         );
 
-        // Deleting objects frees their quota immediately. A single large object must be able to use
-        // all the freed quota, although one metadata group then has to hold all of it.
+        // Deleting objects frees their quota immediately. Each metadata group holds a share of the
+        // quota. A single large object must be able to use all the freed quota, although all of it
+        // then has to move to one group.
         for key in keys
             .iter()
             .zip(&stored_flags)
@@ -269,8 +271,9 @@ fn usage_includes_objects_written_by_first_release() {
         .arg(temp_dir.path().join("data"));
     assert!(unpack_command.status().expect("python").success());
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    // `admin usage` needs feature level 3, and the fixture has a lower level, so the command
-    // normally fails here. If startup was slow, the cluster may already have raised its level.
+    // `admin usage` needs feature level 3. The fixture was written at a lower level, so the command
+    // normally fails here. It succeeds only if startup was so slow that the cluster has already
+    // raised its level.
     let (succeeded, error_text) = run_admin(&cluster, &["usage"]);
     assert!(
         succeeded || error_text.contains("requires feature level 3"),

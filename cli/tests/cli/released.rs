@@ -1,17 +1,17 @@
 //! Checks that scripts and configuration files written for an earlier release keep working, and
 //! that data stored by that release can be opened.
 //!
-//! `released/` has the files of release d270f17, and `released/be64bb09/` has those of release
-//! be64bb09. These files are frozen: never adapt them to a change. Programs that use the SDKs are
-//! in `client/tests/released`.
+//! `released/` holds the files of the first release (commit d270f17), and `released/be64bb09/`
+//! holds those of release be64bb09. These files are frozen: never edit them to make a test pass.
+//! Equivalent frozen programs for the SDKs are in `client/tests/released`.
 
 use crate::common::{TestCluster, TestDirectory, python_tool, tenfour_binary};
 use std::path::Path;
 use std::process::Command;
 
 fn run_released_script(mut command: Command) {
-    // The script starts a cluster, so take `CLUSTER_LOCK`, which a `TestDirectory` holds while it
-    // exists.
+    // The script starts its own cluster. Create a `TestDirectory` only to hold the cluster lock
+    // meanwhile.
     let _cluster_lock = TestDirectory::new();
     assert_succeeds(command.env("TENFOUR", tenfour_binary()));
 }
@@ -56,8 +56,8 @@ fn scripts_for_first_release_keep_working() {
     run_released_script(command);
 }
 
-/// The archived data directory was created at a different path, so this test also checks that a
-/// directory made by `tenfour up` still works after it is moved.
+/// The archived data directory was created at a different path. This test therefore also checks
+/// that a directory made by `tenfour up` still works after a move.
 #[test]
 fn data_from_release_be64bb09_is_readable() {
     let Some(python) = python_tool("python") else {
@@ -119,8 +119,9 @@ fn assert_options_unchanged(
     }
 }
 
-/// `resolved.toml` holds the output of `tenfour config show` in release be64bb09, for each process
-/// in each cluster file. The ids, addresses and disks in it must not change.
+/// `resolved.toml` records what `tenfour config show` printed in release be64bb09, for each process
+/// of each cluster configuration file. The current release must print the same ids, addresses and
+/// disks.
 #[test]
 fn cluster_files_from_release_be64bb09_configure_the_same_processes() {
     let resolved_text = std::fs::read_to_string(released_path("be64bb09/resolved.toml"))

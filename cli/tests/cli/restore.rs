@@ -118,8 +118,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .await
             .expect("failed to store the object")
     });
-    // Add a node after the backup was taken. Then wait for the marker files: `target/metadata`
-    // shows that the new node has contacted the metadata service, and the `.founded` files show
+    // Add a node after the backup was taken. Then wait for three marker files. `target/metadata`
+    // shows that the new node has contacted the metadata service. The two `.founded` files show
     // that the service has been bootstrapped.
     let add_node_output = run_admin(&dir, &["node", "add", "--count", "1", "--hold"]);
     assert!(
@@ -149,8 +149,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{}",
         output_text(&restore_while_running_output)
     );
-    // Destroy all replicas at once. The supervisor is still running, and restarts them with empty
-    // directories.
+    // Destroy all metadata replicas at once. `tenfour up` is still running, and restarts them with
+    // empty directories.
     let replica_pids = cluster.pids("meta");
     send_signal(&replica_pids, "-STOP");
     for replica in 1..=3 {
@@ -168,8 +168,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{read_result:?}"
     );
     cluster.stop();
-    // Restarting the whole cluster must not bootstrap a new metadata service either, because the
-    // new service would reuse the numbers of the lost service's backups.
+    // Restarting the whole cluster must not bootstrap a new metadata service either. A new service
+    // would number its backups from the start, and reuse the numbers of the lost service's backups.
     let Err(start_error) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
         panic!("an empty cluster was bootstrapped over nodes with data")
     };
@@ -213,7 +213,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         );
         chown(&cluster_file, Some(0), None).expect("failed to restore the owner");
     }
-    // Make two disks unavailable. The backup can be read from any ten of the fourteen.
+    // Make two disks unavailable. The backup is erasure-coded, so any ten of the fourteen disks
+    // suffice to read it.
     for node in ["node-03", "node-14"] {
         fs::rename(dir.join(node).join("target"), dir.join(node).join("away"))
             .expect("failed to move the disk directory away");
@@ -635,9 +636,9 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         assert_readable("newest", 5).await;
     });
 
-    // Lose all replicas. Restart nodes 2 and 3: without a metadata service, they serve only their
-    // metadata backups. The restore needs them, because node 1 alone holds too few shards of the
-    // backup.
+    // Lose all replicas, and restart nodes 2 and 3. Without a metadata service, those nodes serve
+    // only their shards of the metadata backups. The restore needs these shards, because node 1
+    // alone holds too few.
     replicas.clear();
     for host in 1..=3 {
         fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}")))

@@ -42,7 +42,7 @@ fn fetch_status_json(cluster: &TestCluster) -> serde_json::Value {
 }
 
 fn object_pattern(number: u64) -> Pattern {
-    // Include small objects, which are packed into shared stripes. After a split, some stripes then
+    // Include small objects, which are packed into shared stripes. After a split, such a stripe can
     // hold objects of both the parent and the child metadata group.
     Pattern::new(number, [300, 20_000, 700_000][number as usize % 3] + number)
 }
@@ -82,7 +82,7 @@ async fn run_load(clients: Vec<S3>, stop_flag: Arc<AtomicBool>) -> u64 {
     number
 }
 
-/// Kills the metadata group's leader, and returns whether a leader was running. The supervisor
+/// Kills the metadata group's leader, and returns whether a leader was running. `tenfour up`
 /// restarts the killed process.
 fn kill_leader(cluster: &TestCluster, group_id: u64) -> bool {
     let status = fetch_status_json(cluster);
@@ -181,9 +181,9 @@ async fn set_versioning(client: &S3, status: &str) {
     request.await.expect("failed to set the versioning state");
 }
 
-/// Configures replication from the bucket `source` to the bucket `copy` of the same cluster.
-/// Suspends versioning on `copy`, so that replication fails, and writes versions that stay queued.
-/// Returns their keys and version ids.
+/// Configures replication from the bucket named "source" to the bucket named "copy" in the same
+/// cluster. Suspends versioning on the destination, so that replication fails. Then writes object
+/// versions, which stay queued. Returns their keys and version ids.
 fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
     let access_key_arg = format!("--access-key={}", cluster.credentials.access_key);
     let secret_key_arg = format!("--secret-key={}", cluster.credentials.secret_key);
@@ -228,7 +228,7 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
 }
 
 /// Enables versioning again on the destination bucket of `fill_replication_queue`, and waits until
-/// `versions` have been replicated.
+/// all the queued versions have been replicated.
 fn drain_replication_queue(cluster: &TestCluster, versions: &[(String, String)]) {
     let wait_for_pending_count = |count: usize| {
         let started_at = Instant::now();

@@ -1,9 +1,9 @@
 //! Tests rolling upgrades and partial rollbacks while clients write and read.
 //!
-//! The upgrade from release be64bb09 runs that release's own binary, built by
-//! `tools/build-release`. Older releases are simulated by pinning this build to their cluster
-//! feature level (`level` in the `[cluster]` section). A pinned process advertises that level, and
-//! neither sends nor stores anything that needs a newer level.
+//! The test of the upgrade from release be64bb09 runs that release's own binary, which
+//! `tools/build-release` builds. To simulate an older release, a test pins this build to that
+//! release's cluster feature level (`level` in the `[cluster]` section). A pinned process
+//! advertises that level, and neither sends nor stores anything that needs a newer level.
 
 use crate::common::{
     TestCluster, TestDirectory, block_on, first_free_port, installed_tool, retry_until_success,
@@ -161,8 +161,9 @@ async fn restart_with_same_config(
     }
 }
 
-/// Returns whether a restarted process is serving again. Always true for a gateway: clients fail
-/// over to the other gateway, so the test need not wait for it.
+/// Returns whether a restarted process is serving again. A node must have sent a heartbeat since
+/// the restart. For a metadata replica, the metadata service must tolerate one failure again. A
+/// gateway always counts as serving, because clients fail over to the other gateway.
 async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> bool {
     match name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
@@ -220,8 +221,8 @@ async fn raise_level(cluster: &TestCluster, metadata: &Metadata) {
     );
 }
 
-/// Waits until the index of stripes by placement group, which is built after the upgrade, includes
-/// the stripes written at feature level 1.
+/// Waits until the stripe index, which lists the stripes of each placement group, includes the
+/// stripes written at feature level 1. The index is built after the upgrade.
 async fn wait_for_stripe_index(metadata: &Metadata) {
     let placement_groups: Vec<PlacementGroupId> = (0..)
         .map(PlacementGroupId)
@@ -274,8 +275,8 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
     }
 }
 
-/// Nodes at feature level 1 report neither the actual nor the configured rate of shard moves, so
-/// `status` cannot estimate the time left.
+/// At feature level 1, nodes report neither the actual nor the configured rate at which they move
+/// shards. `tenfour status` therefore cannot estimate how long rebalancing will take.
 #[test]
 fn status_works_at_feature_level_1_while_shards_move() {
     let test_dir = TestDirectory::new();
@@ -490,9 +491,9 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
     }
 }
 
-/// Checks `put_many` and `get_many`. They must also work where batching is unavailable: a gateway
-/// of release be64bb09 needs one request per item, and so do the metadata replicas and nodes until
-/// the feature level is raised.
+/// Checks `put_many` and `get_many`. They must also work where batching is unavailable. A gateway
+/// of release be64bb09 needs one request per item. The metadata replicas and nodes need one too,
+/// until the feature level is raised.
 async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: &str) {
     let credentials = &cluster.credentials;
     let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
@@ -613,8 +614,9 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
                 "{name}"
             );
         };
-        // Bucket tags represent settings in this test. They are written through the first gateway,
-        // and read through both gateways.
+        // Each phase of the test creates a tagged bucket that is named after the phase. The tags
+        // stand in for bucket settings in general. They are written through the first gateway, and
+        // read through both gateways.
         let create_tagged_bucket = async |phase: &str| {
             let client = cluster.client(0, phase);
             let tags = format!(
@@ -687,9 +689,11 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
 }
 
 /// A three-node cluster of release be64bb09 tolerates no node failure. After the upgrade, its
-/// objects are rewritten into narrower stripes, with the same content and headers, and `status`
-/// then reports that one failure is tolerated. If the released binary is not installed, this build
-/// is pinned to that release's feature level instead.
+/// objects are rewritten into stripes with fewer shards, and keep their content and headers.
+/// `status` then reports that the cluster tolerates one failure.
+///
+/// If the released binary is not installed, the test uses this build instead, pinned to that
+/// release's feature level.
 #[test]
 fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
     let test_dir = TestDirectory::new();

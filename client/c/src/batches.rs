@@ -1,4 +1,4 @@
-//! C functions that read or store many objects in one call, and the list of results that they
+//! C functions that read or store many objects in one call, and the per-object results that they
 //! return.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 #![allow(clippy::too_many_arguments)] // The signatures mirror the C API.

@@ -1,5 +1,6 @@
-//! Runs API calls, either synchronously on the caller's thread, or asynchronously with a completion
-//! callback or queue. Also implements cancellation.
+//! Runs API calls, either synchronously on the caller's thread, or asynchronously. An asynchronous
+//! call reports its completion through a callback or a queue. This module also implements
+//! cancellation.
 //!
 //! Invariant: a call's completion is reported to C only after its future has been dropped and
 //! nothing accesses the caller's memory any more. This holds whether the call succeeded, failed,
@@ -31,8 +32,8 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns whether a fast path may bypass `run_call`: true if the call is synchronous and has
-    /// not been cancelled.
+    /// Returns whether the call is synchronous and has not been cancelled. Only then may a fast
+    /// path return its result directly, without `run_call`.
     pub fn may_return_directly(&self) -> bool {
         self.completion.is_none() && !*self.cancel_tx.borrow()
     }
@@ -74,9 +75,11 @@ impl<C> PreparedCall<C> {
     }
 }
 
-/// Runs the call that `prepare` builds: asynchronously if `call_handle` has a callback or queue,
-/// otherwise on this thread. Errors from `prepare` (invalid arguments) are always this function's
-/// return value, and never go to the callback or queue.
+/// Runs the call that `prepare` builds. The call runs asynchronously if `call_handle` has a
+/// callback or a queue, and otherwise on this thread.
+///
+/// If `prepare` fails (on invalid arguments), this function returns that error itself. The error
+/// never goes to the callback or queue.
 pub fn run_call<C: Future<Output = Outcome> + Send + 'static>(
     client: Result<Arc<Client>, CallError>,
     call_handle: &Handle<Call>,

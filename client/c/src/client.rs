@@ -1,8 +1,9 @@
 //! C functions that create and free a client and its buffers.
 //!
 //! Invariant: a client shuts down only after its last call has completed and that call's callback
-//! has returned. When `tenfour_client_free` returns, all calls have completed. The exception: if it
-//! is called from a completion callback, it does not wait for that callback's own call.
+//! has returned. When `tenfour_client_free` returns, all calls have completed. There is one
+//! exception: if a completion callback calls `tenfour_client_free`, that function does not wait for
+//! the callback's own call.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::error::CallError;
@@ -132,8 +133,9 @@ impl Client {
     }
 }
 
-/// Runs a C completion callback. Sets `CALLBACK_CLIENT` meanwhile, so that `tenfour_client_free`
-/// can detect that it was called from the callback and avoid waiting for itself.
+/// Runs a C completion callback, with `CALLBACK_CLIENT` set. If the callback calls
+/// `tenfour_client_free`, that function can then avoid waiting for the callback, which would
+/// deadlock.
 pub fn run_callback(client: &Client, callback: impl FnOnce()) {
     CALLBACK_CLIENT.set(client);
     catch_panic_or((), callback);

@@ -19,7 +19,7 @@ use tenfour_client::native::{Error, ObjectHandle, OpenOptions, ReadMode};
 struct OpenObject {
     client: Arc<Client>,
     sdk_handle: ObjectHandle,
-    /// The key, followed by a NUL.
+    /// The object key as a NUL-terminated string, for `tenfour_handle_key`.
     c_key: String,
 }
 
@@ -153,9 +153,11 @@ extern "C" fn tenfour_open_prefix(
     })
 }
 
-/// Fast path for an object that is mapped into this process: copies the data without entering the
-/// Tokio runtime, which would cost more than a small copy. Returns `None` if the read must take the
-/// normal path. That includes invalid arguments, which the normal path reports.
+/// Fast path for an object that is mapped into this process. Copies the data without entering the
+/// Tokio runtime, because entering it costs more than a small copy.
+///
+/// Returns the number of bytes read, or `None` if the read must take the normal path. Invalid
+/// arguments also give `None`, and the normal path then reports them.
 fn try_read_mapped(
     handle: &Handle<OpenObject>,
     offset: u64,

@@ -1,13 +1,13 @@
 //! Lends the C caller's memory to the SDK for a call, and detects when nothing accesses the memory
 //! any more.
 //!
-//! Every remote access grant, RDMA operation and RDMA registration that uses the memory holds a
-//! reference to its [`CallerMemory`]. Dropping the last reference closes a channel, which wakes the
-//! call that is waiting to complete.
+//! Remote access grants, RDMA operations and RDMA registrations each hold a reference to the
+//! [`CallerMemory`] that they use. Dropping the last reference closes a channel. That wakes the
+//! call, which waits for the channel before it completes.
 //!
-//! All calls on a reusable buffer (`tenfour_buffer`) share one `CallerMemory`, so that the buffer
-//! is registered with an RDMA device only once. Each such call has a channel of its own, so it does
-//! not wait for other calls on the same buffer.
+//! A caller can also create a reusable buffer (`tenfour_buffer`). All calls on such a buffer share
+//! one `CallerMemory`, so that the buffer is registered with an RDMA device only once. Each of
+//! these calls has a channel of its own, so it does not wait for other calls on the same buffer.
 //!
 //! Invariant: a `CallerMemory` always refers to valid memory. Either it owns the pages, or the C
 //! caller keeps them valid until the call completes or the buffer is freed.
@@ -30,8 +30,9 @@ use tenfour_types::Scaled as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Smallest read into unregistered memory that is zero-copy over verbs. For a smaller read,
-/// receiving into a pool buffer and copying is cheaper than registering the caller's memory.
+/// Over verbs, a read into unregistered memory is zero-copy only if it has at least this many
+/// bytes. For a smaller read, it is cheaper to receive into a pool buffer and copy than to register
+/// the caller's memory.
 pub const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// Alignment of allocated buffers.
 const PAGE_BYTES: usize = 4096;
@@ -121,7 +122,7 @@ enum Region {
     Device(DeviceRegion),
 }
 
-/// An entry in the table of reusable buffers.
+/// A reusable buffer's entry in `MemoryTracker::registered_regions`.
 struct RegisteredRegion {
     region: Region,
     release_rx: ReleaseReceiver,
@@ -153,15 +154,15 @@ pub struct MemoryTracker {
 /// Tracks the caller's memory while one call uses it.
 pub struct BorrowedMemory {
     release_rx: ReleaseReceiver,
-    /// Whether the memory is part of a reusable buffer. Only then can `release_flag` end the wait
-    /// for its release, so `without_early_release` clears this.
+    /// Whether the memory is part of a reusable buffer. `wait_for_release` honours `release_flag`
+    /// only if this is set. `without_early_release` clears it to force a full wait.
     is_registered: bool,
     release_flag: ReleaseFlag,
 }
 
-/// Set by a call that knows that nothing can access its range of a reusable buffer any more. The
-/// call can then complete without waiting for the RDMA device to confirm the release, which may
-/// take slightly longer.
+/// A call sets this flag when it knows that nothing can access its range of a reusable buffer any
+/// more. The call can then complete at once. Otherwise it waits for the RDMA device to confirm the
+/// release, which may take slightly longer.
 #[derive(Clone, Default)]
 pub struct ReleaseFlag(Arc<AtomicBool>);
 
@@ -206,7 +207,8 @@ fn find_buffer(
     slice: RawSlice,
 ) -> Option<(&Region, usize)> {
     let (start, end) = address_range(slice);
-    // Buffers may overlap, so the nearest one need not be the one that contains the slice.
+    // Buffers may overlap, so the buffer that starts closest before the slice may not contain it.
+    // Keep searching backwards.
     let (bounds, buffer) = regions
         .range(..=(start, usize::MAX))
         .rfind(|(bounds, _)| end <= bounds.1)?;
@@ -294,8 +296,8 @@ impl MemoryTracker {
         )
     }
 
-    /// Calls `fill` with `slice` as a byte slice. Returns `None`, without calling it, if `slice` is
-    /// GPU memory.
+    /// Calls `fill` on the memory that `slice` describes. If that is GPU memory, returns `None`
+    /// without calling `fill`.
     pub fn fill_host_memory<T>(
         &self,
         slice: RawSlice,

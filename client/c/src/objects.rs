@@ -13,8 +13,8 @@ use std::ffi::c_char;
 use std::sync::Arc;
 use tenfour_client::native::{Buffer, Error, GetOptions, Got};
 
-/// Reads an object into the start of `destination`. Sets `release_flag` if the SDK hands a host
-/// buffer back, which shows that nothing accesses it any more.
+/// Reads an object into the start of `destination`. If the SDK returns the host buffer, nothing
+/// accesses that memory any more, and this function sets `release_flag`.
 async fn read_object(
     client: &Client,
     object_name: &ObjectName,

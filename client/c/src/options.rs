@@ -1,8 +1,8 @@
 //! The C option structures, and their conversion to the SDK's options.
 //!
-//! Invariant: a field added to one of these structures must start at or after the structure's
-//! previous `sizeof`, never in its trailing padding. Programs compiled against an older header may
-//! leave garbage in that padding.
+//! Invariant: a new field in one of these structures must not occupy the old structure's trailing
+//! padding. Its offset must be at least the old `sizeof`. Programs compiled against an older header
+//! may leave garbage in that padding.
 #![allow(unsafe_code)] // Options are read from C memory.
 
 use crate::error::CallError;
@@ -250,8 +250,8 @@ impl CPutOptions {
 
 /// Identifies an object, and optionally one of its versions.
 pub struct ObjectName {
-    /// The bucket name, followed by the version selector if a version is requested. The SDK has no
-    /// separate argument for the version.
+    /// The bucket name. If a version is requested, a suffix that selects the version is appended,
+    /// because the SDK has no separate argument for it.
     pub bucket: String,
     /// The object key.
     pub key: String,
@@ -279,7 +279,7 @@ impl ObjectName {
 }
 
 /// Converts the range fields of `tenfour_get_options` and `tenfour_get_item`. A `length` of 0 reads
-/// to the end of the object. A non-zero `last` selects that many bytes at the end.
+/// to the end of the object. A non-zero `last` selects the object's last `last` bytes.
 pub fn parse_range(start: u64, length: u64, last: u64) -> Result<Range, CallError> {
     Ok(match (start, length, last) {
         (0, 0, 0) => Range::All,

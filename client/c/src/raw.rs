@@ -97,8 +97,8 @@ pub unsafe trait OptionsStruct: Copy {}
 pub struct OptionsPtr<T>(*const T);
 
 impl<T: OptionsStruct> OptionsPtr<T> {
-    /// Copies the options. If the caller was compiled against an older header, the fields that its
-    /// structure lacks are zero.
+    /// Copies the options. A caller that was compiled against an older header passes a shorter
+    /// structure. The fields that it lacks are set to zero.
     pub fn read(self) -> Result<T, CallError> {
         let mut options = MaybeUninit::<T>::zeroed();
         if !self.0.is_null() {
@@ -195,7 +195,8 @@ impl<T> Handle<T> {
     }
 }
 
-/// A `repr(C)` result structure that is returned to C, and that may point into its `Owner`.
+/// A view: a `repr(C)` result structure that is returned to C. Its pointers may refer to data in
+/// its `Owner`.
 pub trait View {
     /// Owns the data that the structure's pointers refer to.
     type Owner;

@@ -176,7 +176,7 @@ impl View for ListingView {
     type Owner = (StringArena, Vec<EntryView>, Vec<*const EntryView>);
 }
 
-/// Conversion to a listing entry.
+/// Converts an object, a version, a common prefix or a bucket to an entry of a C listing.
 pub trait ToEntry {
     /// Builds the entry, storing its strings in `strings`.
     fn to_entry(&self, strings: &mut StringArena) -> EntryView;
@@ -283,7 +283,8 @@ pub fn listing_view(items: &[impl ToEntry], next_token: Option<&str>) -> ViewPtr
     ViewPtr::new(view, (strings, entries, pointers))
 }
 
-/// Mirrors `tenfour_result` in `tenfour.h`. Owns its error and object, but not its handle.
+/// The result of one item of a batch. Mirrors `tenfour_result` in `tenfour.h`. Owns its error and
+/// object, but not its handle.
 #[repr(C)]
 pub struct ResultView {
     error: ViewPtr<ErrorView>,

@@ -1,5 +1,5 @@
-//! Tests the freshly built libtenfour against a cluster, by running the C, C++ and Go examples and
-//! checking how those SDKs handle invalid arguments.
+//! Tests the freshly built libtenfour against a cluster. The test runs the C, C++ and Go examples,
+//! and checks how those SDKs handle invalid arguments.
 //!
 //! The checks are in Python (`client/tests/check_sdks.py`). Cargo puts the library in the directory
 //! of this test's executable. The test also needs the `tenfour` binary, which `cargo test

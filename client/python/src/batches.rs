@@ -13,12 +13,14 @@ use tenfour_client::native::{
     Stored,
 };
 
-/// Buffer space per item in the first request, when no sizes are known yet.
+/// Bytes of buffer to allocate per item for the first batch request, when the object sizes are not
+/// known yet.
 const GUESSED_ITEM_BYTES: usize = 128 << 10;
-/// If the items still to be read average more than this, they are left to single GETs, which are
-/// faster because they avoid the copy out of the staging buffer.
+/// If the unread items of a batch are larger than this on average, they are read with single GETs.
+/// Those are faster for large items, because they avoid the copy out of the batch's staging buffer.
 const BATCH_AVERAGE_ITEM_BYTES_MAX: u64 = 1 << 20;
-/// Maximum size of the staging buffer for one batch request.
+/// Maximum size of the staging buffer, which receives all items of one batch request before they
+/// are copied into `bytes` objects.
 const STAGING_BYTES_MAX: usize = 32 << 20;
 
 /// A key, a start offset and an exclusive end offset. A start of `-n` selects the object's last `n`
@@ -119,9 +121,9 @@ pub fn get_many(
             };
             outcomes[index] = Some(ItemOutcome::new(py, result.map(copy_to_bytes_object)));
         }
-        // Once the sizes are known, a request should read at least one item. If it reads none, the
-        // objects are growing or are too large for the staging buffer, so leave them to single
-        // GETs.
+        // Once the sizes are known, a batch request should read at least one item. If it reads
+        // none, the objects are growing or are too large for the staging buffer. The caller then
+        // reads them with single GETs.
         let is_stuck = are_sizes_known && pending_indexes_and_items.0.len() == requested_count;
         if is_stuck
             || batch.missing_bytes

@@ -23,8 +23,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 pub const INITIAL_READ_BYTES: usize = 64 << 10;
 /// Maximum number of retries when an object is replaced while it is being read.
 const REPLACED_RETRIES_MAX: u32 = 5;
-/// The range of attempt numbers to loop over in a read that needs several GETs. Such a read
-/// restarts if the object is replaced between two GETs.
+/// Attempt numbers for a read that needs several GETs. Such a read restarts if the object is
+/// replaced between two GETs.
 pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=REPLACED_RETRIES_MAX;
 /// Maximum size of one GET; larger reads are split.
 const GET_BYTES_MAX: usize = 1 << 30;
@@ -40,7 +40,8 @@ pub struct ClientCore {
     zero_copy_min_bytes: usize,
     /// Objects larger than this are stored with a multipart upload, in parts of this size.
     part_bytes: usize,
-    /// Bytes that this crate has copied. The Rust SDK counts its own copies separately.
+    /// Bytes of object data that this Python binding has copied. The Rust SDK counts its own copies
+    /// separately.
     copied_bytes: AtomicU64,
     runtime_handle: Handle,
     /// `None` after shutdown.
@@ -53,7 +54,8 @@ pub enum ResolvedMemory {
     Device(DeviceRegion),
 }
 
-/// An object and a byte range to read.
+/// An object and a byte range to read. `stop` is exclusive, and `None` reads to the end of the
+/// object. If `etag` is set, the read fails unless the object has that ETag.
 pub struct ReadRequest<'a> {
     pub bucket: &'a str,
     pub key: &'a str,
@@ -147,9 +149,9 @@ impl ClientCore {
         block_on_interruptibly(py, &self.runtime_handle, call)
     }
 
-    /// Like `wait_for_result`, for a call that writes into the caller's memory. If a signal
-    /// interrupts the wait, closes the connection, so that the gateway cannot write to the memory
-    /// after the caller resumes. Other calls in flight then reconnect.
+    /// Like `wait_for_result`, but for a call that writes into the caller's memory. If the wait is
+    /// interrupted, this method closes the connection, so that the gateway cannot write to the
+    /// memory after the caller resumes. Other calls in flight then reconnect.
     pub fn wait_or_disconnect<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
@@ -160,8 +162,8 @@ impl ClientCore {
         })
     }
 
-    /// Validates GPU memory with the CUDA driver, and waits for the stream that fills it. Host
-    /// memory is returned unchanged.
+    /// For GPU memory, validates the address with the CUDA driver, and waits for the CUDA stream
+    /// that writes the data. Host memory is returned unchanged.
     pub fn resolve_memory(&self, py: Python<'_>, memory: Memory) -> PyResult<ResolvedMemory> {
         match memory {
             Memory::Host(memory) => Ok(ResolvedMemory::Host(memory)),

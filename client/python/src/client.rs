@@ -241,7 +241,8 @@ impl NativeClient {
         Err(errors::to_exception(py, &Error::Broken))
     }
 
-    /// Returns up to the first `INITIAL_READ_BYTES` of an object, and its metadata.
+    /// Returns the first `INITIAL_READ_BYTES` of an object (all of it, if it is shorter), and the
+    /// object's metadata.
     fn first(
         &self,
         py: Python<'_>,
@@ -318,8 +319,10 @@ impl NativeClient {
         }))
     }
 
-    /// Deletes an object, or permanently deletes one version. Returns the version id of the new
-    /// delete marker or of the deleted version, and whether that version is a delete marker.
+    /// Deletes an object, or permanently deletes one version.
+    ///
+    /// Returns a version id, and whether it belongs to a delete marker. The id is that of the
+    /// deleted version, or of the delete marker that this call created.
     fn delete(
         &self,
         py: Python<'_>,
@@ -341,8 +344,9 @@ impl NativeClient {
         Ok((delete_result.version_id, delete_result.is_marker))
     }
 
-    /// Lists up to `most` keys in order. Continues from `token` if given, otherwise starts after
-    /// the key `after`, otherwise at the first key.
+    /// Lists up to `most` keys, in order. `token` is the continuation token of the previous page.
+    /// Without a token, the listing starts after the key `after`, or at the first key if that is
+    /// `None` too.
     #[allow(clippy::too_many_arguments)] // As above.
     fn list(
         &self,
@@ -522,7 +526,8 @@ impl Drop for NativeClient {
     }
 }
 
-/// Appends the version selector, if any, to the bucket name.
+/// If a version is requested, appends a suffix that selects it to the bucket name. The SDK has no
+/// separate argument for the version.
 fn bucket_with_version_selector(bucket: &str, version: Option<&str>) -> String {
     version
         .map_or(VersionSelector::None, VersionSelector::Id)

@@ -116,8 +116,8 @@ impl NativeHandle {
     }
 
     fn close(&self, py: Python<'_>) -> PyResult<()> {
-        // `core` fails in two cases, and neither needs a close. If the client is closed, its
-        // handles ended with its session. In a forked child, the handle belongs to the parent.
+        // If `core` fails, there is nothing to close. Either the client is closed, which also
+        // closed its handles, or this is a forked child and the handle belongs to the parent.
         let Ok(core) = self.core(py) else {
             return Ok(());
         };

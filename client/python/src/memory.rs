@@ -1,10 +1,12 @@
 //! Exposes the memory of Python objects to the SDK.
 //!
 //! Each object is pinned by a private `memoryview`: while the view exists, the object cannot free,
-//! move or resize its memory. Releasing the view needs the GIL, but dropping a `PythonMemory` never
-//! waits for the GIL. If a Python thread drops it, the view is released when the GIL is next
-//! acquired. Any other thread hands the view to one of the runtime's blocking threads, which
-//! acquires the GIL.
+//! move or resize its memory.
+//!
+//! Releasing the view needs the GIL, but dropping a `PythonMemory` never waits for the GIL. If a
+//! Python thread drops the `PythonMemory`, the view is released when the GIL is next acquired. Any
+//! other thread hands the view to one of the Tokio runtime's blocking threads, which acquires the
+//! GIL.
 //!
 //! Pinning does not stop other Python threads from accessing the memory during a call. As with
 //! `socket.recv_into`, the bytes are then unspecified: a PUT fails its digest check, and a GET

@@ -2,7 +2,7 @@
 //!
 //! Each entry pins its Python object, so that the address cannot be reused for other memory. The
 //! cache is therefore limited in bytes and in entries, and evicts the least recently used entry.
-//! Idle entries expire too, so that objects that the program has dropped are freed soon.
+//! Idle entries also expire, so that an object is freed soon after the program drops it.
 //!
 //! While an object is cached, it cannot be resized (`bytearray.extend` raises an exception).
 //! [`RegistrationCache::clear`] releases all entries.

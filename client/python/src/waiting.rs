@@ -23,8 +23,8 @@ use tokio::time::timeout;
 
 /// Interval at which a wait checks for signals.
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to wait for a closed connection to stop using the caller's memory, and for the
-/// runtime's threads to stop.
+/// Timeout for each of two shutdown steps: waiting for a closed connection to stop using the
+/// caller's memory, and waiting for the runtime's threads to stop.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
@@ -53,8 +53,9 @@ impl Cancellation {
         result.map(Bound::unbind)
     }
 
-    /// Interrupts the current wait, or the next one if there is none. A second call also interrupts
-    /// the wait for the cancelled call's cleanup, such as aborting a multipart upload.
+    /// Interrupts the current wait, or the next one if there is none. Calling `cancel` a second
+    /// time also interrupts the wait for the cleanup that follows, such as aborting a multipart
+    /// upload.
     fn cancel(&self) {
         self.0.notify_one();
     }

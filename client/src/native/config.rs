@@ -9,8 +9,8 @@ use tenfour_types::{Checksum, ChecksumKind, Headers, WireEncryption};
 /// The configuration of a client.
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// The gateways' addresses, in the order in which they are tried. Among consecutive `verbs`
-    /// addresses, the client prefers those that it reaches through an RDMA device close to this
+    /// The gateways' addresses, in the order in which they are tried. Consecutive `verbs` addresses
+    /// are an exception: the client first tries those whose local RDMA device is close to this
     /// process's CPUs.
     pub endpoints: Vec<Endpoint>,
     /// The user's access key.
@@ -31,9 +31,9 @@ pub struct ClientConfig {
     pub fallback_http: Option<String>,
     /// Total size of the registered buffer pool, in bytes. 64 MiB by default.
     pub pool_bytes: usize,
-    /// Timeout for connecting, including login; 10 s by default. Until the client has reached a
-    /// gateway for the first time, this timeout also limits `Client::connect` and each call,
-    /// retries included, so that wrong addresses fail fast.
+    /// Timeout for connecting, including login; 10 s by default. Until the first successful
+    /// connection, it also limits the total time of `Client::connect` and of each call, including
+    /// retries. A wrong address therefore fails fast.
     pub connect_deadline: Duration,
     /// Response timeout; 120 s by default. If a call gets no response for this long, the client
     /// closes the connection. Every message that the gateway sends for the call resets the timer.
@@ -44,8 +44,8 @@ pub struct ClientConfig {
     pub retry: RetryPolicy,
     /// Whether connections are encrypted. By default, `tcp` connections are encrypted if the
     /// gateway is on another host and supports encryption. Other connections are encrypted only if
-    /// the gateway requires it: over `verbs` and `shm`, encryption costs an extra pass over all
-    /// data, and a copy of uploaded data.
+    /// the gateway requires it. Over `verbs` and `shm` (shared memory), encryption costs an extra
+    /// pass over all data, and a copy of uploaded data.
     ///
     /// [`WireEncryption::Always`] cannot be combined with `fallback_http`.
     pub encryption: WireEncryption,
@@ -114,8 +114,9 @@ impl ClientConfig {
 /// Controls retries; see [`super::retry`] for the rationale.
 #[derive(Clone, Debug)]
 pub struct RetryPolicy {
-    /// Maximum number of attempts per call, including the first. Retries within `patience` of the
-    /// first failure do not count toward this limit. 5 by default; 1 disables retries.
+    /// Maximum number of attempts per call, including the first. Retries do not count toward this
+    /// limit until the `patience` timeout has passed since the first failure. 5 by default; 1
+    /// disables retries.
     pub attempts_max: u32,
     /// How long to keep retrying while a gateway is unreachable or unavailable, as during a
     /// restart. One minute by default.
@@ -142,12 +143,13 @@ impl Default for RetryPolicy {
 /// Selects how the data of a PUT is transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum PutMode {
-    /// The client writes a small object into a slot (a buffer that the gateway grants in advance),
-    /// which takes one round trip. Larger objects are transferred as with `Pull`.
+    /// The client writes a small object into a request slot, which takes one round trip. A slot is
+    /// a gateway buffer that the client is given write access to in advance. Larger objects are
+    /// transferred as with `Pull`.
     #[default]
     Auto,
-    /// The client writes into memory that the gateway grants. A small object goes into a slot, and
-    /// a larger one is written chunk by chunk.
+    /// The client writes into the gateway's memory. A small object goes into a request slot, and a
+    /// larger one is written chunk by chunk.
     Push,
     /// The gateway reads the client's memory. If the buffer is not from the client's pool and the
     /// gateway cannot read it, the data is transferred as with `Push`.
@@ -163,8 +165,8 @@ pub struct PutOptions {
     pub precondition: Precondition,
     /// A checksum of the data, which the gateway verifies and stores.
     pub checksum: Option<Checksum>,
-    /// The algorithm of the checksum that the gateway computes and stores if `checksum` is not
-    /// given; CRC-64/NVME by default.
+    /// If `checksum` is not given, the gateway computes and stores a checksum with this algorithm.
+    /// CRC-64/NVME by default.
     pub keep: Option<ChecksumKind>,
     /// The MD5 of the data, which the gateway verifies.
     pub md5: Option<[u8; 16]>,

@@ -1,13 +1,13 @@
 //! Transfers to and from CUDA device memory, such as a training job's tensors.
 //!
-//! Over an RDMA device, the gateway reads and writes GPU memory in place, and the GPU computes the
-//! digests, so no data passes through the host. This requires a GPU driver that exports its memory
-//! (DMA-BUF), and a NIC that can register that memory. The client detects support by attempting the
-//! registration.
+//! With an RDMA NIC, the gateway reads and writes GPU memory in place, and the GPU computes the
+//! data's digest. No data passes through the host. This requires a GPU driver that exports its
+//! memory (DMA-BUF), and a NIC that can register that memory. The client detects support by
+//! attempting the registration.
 //!
 //! Without that support, and for small transfers, data is copied through host memory. The client
-//! logs the reason for this fallback once, and [`super::HostMemoryCounters`] counts both in-place
-//! and copied transfers.
+//! logs the reason for this fallback once. [`super::HostMemoryCounters`] counts both in-place and
+//! copied transfers.
 //!
 //! Invariant: as with host memory (module `host`), the value that owns the GPU memory is dropped
 //! only after all access to the memory has ended.
@@ -108,9 +108,9 @@ impl DeviceRegion {
         })
     }
 
-    /// Returns a region for the same memory that also owns `guard`. The guard is dropped once
-    /// nothing uses the returned region or its slices, even if other regions of the same memory are
-    /// still in use.
+    /// Returns a region for the same memory that also owns `guard`. The guard lives as long as the
+    /// returned region or its slices are in use. Other regions of the same memory do not extend its
+    /// life.
     pub fn holding(&self, guard: impl Send + Sync + 'static) -> Self {
         Self {
             keepalive: Some(Arc::new(guard)),
@@ -140,9 +140,9 @@ fn gpu_failure(error: &PointerError) -> Failure {
 }
 
 impl Client {
-    /// Makes CUDA device memory usable in this client's calls. If `memory` names the CUDA stream
-    /// that fills it, waits for that stream. The caller must ensure that any other work on the
-    /// memory has finished before making a call.
+    /// Makes CUDA device memory usable in this client's calls. If `memory` specifies the CUDA
+    /// stream that writes to it, this function waits for that stream. Any other GPU work on the
+    /// memory must have finished before the region is passed to a call.
     pub fn adopt_device(&self, memory: impl CudaMemory) -> Result<DeviceRegion, PointerError> {
         let memory = Arc::new(self.inner.cuda_devices.region(memory)?);
         let range = 0..memory.bytes();
@@ -504,9 +504,9 @@ impl Client {
         Ok(self.adopt_bytes(host_copy.into_boxed_slice()).freeze())
     }
 
-    /// Exports the region through DMA-BUF, so that the gateway can be granted access to it over
-    /// `link`. Returns `None` if the data must be copied through host memory instead, and logs the
-    /// reason unless it is only that the region is small.
+    /// Exports the region through DMA-BUF, so that the gateway can be granted RDMA access to it
+    /// over the connection `link`. Returns `None` if the data must be copied through host memory
+    /// instead. Logs the reason for that fallback, except for small regions.
     async fn export_for_link(
         &self,
         link: &Link,
@@ -546,9 +546,9 @@ impl Client {
         self.run_gpu_call(region, len, compute_digest).await
     }
 
-    /// Runs `call` on a blocking thread, because GPU driver calls block. Its second argument is the
-    /// region's offset in the shared memory. The timeout is the same as for transferring `len`
-    /// bytes to a gateway.
+    /// Runs `call` on a blocking thread, because GPU driver calls block. `call` receives the
+    /// region's allocation, and the region's offset in it. The timeout is the same as for
+    /// transferring `len` bytes to a gateway.
     async fn run_gpu_call<T: Send + 'static>(
         &self,
         region: &DeviceRegion,

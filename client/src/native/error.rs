@@ -17,8 +17,8 @@ pub enum Error {
     /// No gateway could be reached.
     #[error("failed to connect: {0}")]
     Connect(#[source] NotConnected),
-    /// The peer did not prove that it is a gateway that knows this user's secret key, or it
-    /// violated the protocol.
+    /// The peer violated the protocol, or did not prove that it knows this user's secret key, as a
+    /// real gateway would.
     #[error("the gateway failed authentication or violated the protocol: {0}")]
     Untrusted(&'static str),
     /// The gateway rejected the request.
@@ -49,8 +49,8 @@ pub enum Error {
     /// The gateway cannot be granted remote access to the client's memory at the moment.
     #[error("failed to grant the gateway access to client memory: {0}")]
     Grant(GrantError),
-    /// The buffer is unusable: for example, it belongs to another client, or the object is too
-    /// large for one call.
+    /// The buffer cannot be used for this call. For example, it belongs to another client, or the
+    /// object is too large for one call.
     #[error("{0}")]
     Buffer(&'static str),
     /// Any other error of the HTTP transport.
@@ -96,8 +96,8 @@ impl Error {
     }
 }
 
-/// The error for a gateway that could not be reached. It dereferences to the [`ConnectError`], and
-/// its message also names the gateway.
+/// The error for a gateway that could not be reached: a [`ConnectError`], to which it dereferences,
+/// and the gateway's address for the message.
 #[derive(Debug, Clone)]
 pub struct NotConnected {
     endpoint: Option<Endpoint>,

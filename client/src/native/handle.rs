@@ -1,15 +1,14 @@
 //! Open objects. An [`ObjectHandle`] refers to one version of an object, as a file descriptor
 //! refers to a file, and reads any range of it.
 //!
-//! An object is *loaded* if the gateway holds a copy of it in memory, which the client reads
-//! one-sided, that is, without sending a request.
+//! A version is *pinned* if the gateway keeps it readable, even after an overwrite or a delete. It
+//! is *loaded* if the gateway also holds a copy of it in memory. The client reads that copy
+//! one-sided, that is, without sending a request. A read works in one of these ways ([`ReadMode`]):
 //!
-//! | [`ReadMode`] | when | a read is |
-//! |---|---|---|
-//! | `Mapped` | loaded, over `shm` | a copy from a read-only mapping, or a view of it |
-//! | `RdmaRead` | loaded, over `verbs` | an RDMA READ |
-//! | `Request` | not loaded, but pinned by the gateway | a request that needs no metadata lookup |
-//! | `Unpinned` | over HTTP, or with a gateway of an older release | a ranged GET with `If-Match` |
+//! - `Mapped` (loaded, over `shm`): copies from a read-only mapping, or returns a view of it.
+//! - `RdmaRead` (loaded, over `verbs`): posts an RDMA READ.
+//! - `Request` (pinned, but not loaded): sends a request that needs no metadata lookup.
+//! - `Unpinned` (over HTTP, or with an older gateway): sends a ranged GET with `If-Match`.
 //!
 //! Invariant: a read returns bytes of the opened version, or fails. A failed one-sided read is
 //! repeated as a request. If the handle's gateway session has ended, the object is opened again. If
@@ -57,18 +56,19 @@ struct HandleInner {
     key: String,
     object: ObjectInfo,
     options: OpenOptions,
-    /// How the handle is tied to a gateway session, if at all. `None` once the handle is closed.
+    /// How reads reach the opened version: pinned by a gateway session, or unpinned. `None` once
+    /// the handle is closed.
     binding: RwLock<Option<Arc<Binding>>>,
     /// Held while the object is opened again, so that concurrent reads do that only once.
     reopen_lock: tokio::sync::Mutex<()>,
     /// Held while asking the gateway to load the object. A second, concurrent load would replace
-    /// the first one's grants.
+    /// the RDMA read grants that the first one returned.
     load_lock: tokio::sync::Mutex<()>,
-    /// Whether a load was ever requested, in which case reopening the object loads it again.
+    /// Whether a load was ever requested. If so, the object is loaded again after it is reopened.
     load_requested: AtomicBool,
     gateway_copy: RwLock<Option<Arc<LoadedCopy>>>,
-    /// Set when the gateway withdraws its copy. The first successful read by request after this
-    /// time loads the object again.
+    /// Earliest time to load the object again, set when the gateway withdraws its in-memory copy.
+    /// After this time, the next read that succeeds through a request starts the load.
     reload_at: RwLock<Option<Instant>>,
     checksum_mismatches: AtomicU64,
 }
@@ -158,8 +158,8 @@ impl ObjectHandle {
     }
 
     /// Asks the gateway to load the object into its memory for one-sided reads. If that is
-    /// impossible, fails with the code `OneSidedUnavailable` and the reason. The handle remains
-    /// usable, and reads then send requests.
+    /// impossible, fails with the code `OneSidedUnavailable` and the reason. After such a failure,
+    /// the handle remains usable, and reads send requests.
     pub async fn load(&self) -> Result<(), Error> {
         self.inner.load_requested.store(true, Ordering::Relaxed);
         let _guard = self.inner.load_lock.lock().await;
@@ -182,9 +182,9 @@ impl ObjectHandle {
             unmap_signal,
         );
         replace_locked(&inner.gateway_copy, Some(Arc::new(copy.await?)));
-        // Once the gateway withdraws its copy, it no longer counts that memory as used, but our
-        // mapping would keep it allocated. Spawn a task that unmaps the copy even if the handle is
-        // idle.
+        // Once the gateway withdraws its in-memory copy, it counts that memory as free, but our
+        // mapping would keep the memory allocated. Spawn a task that unmaps the copy, even if the
+        // handle is idle.
         let inner = Arc::downgrade(inner);
         tokio::spawn(async move {
             let _ = unmap_receiver.await;
@@ -225,8 +225,10 @@ impl ObjectHandle {
     }
 
     /// A synchronous [`ObjectHandle::read_at`] for a mapped object. Returns `None` if the object is
-    /// not mapped or its data fails verification; the caller must then use `read_at`. If the
-    /// gateway revokes access, the handle notices only while the client's runtime is running.
+    /// not mapped or its data fails verification; the caller must then use `read_at`.
+    ///
+    /// A task on the client's runtime receives the gateway's revocations. While that runtime is not
+    /// running, this function does not notice that access was revoked.
     pub fn try_read_at(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
         let length = self.clamp_length(offset, destination.len());
         let is_valid = self
@@ -292,7 +294,7 @@ impl ObjectHandle {
         Ok(data.into())
     }
 
-    /// Like [`ObjectHandle::view`], but returns `None` where that would have to copy the data.
+    /// Like [`ObjectHandle::view`], but returns `None` instead of copying the data.
     pub fn try_view(&self, range: Range<u64>) -> Option<Bytes> {
         let end = range.end.min(self.size());
         let (view, is_valid) = self.loaded_copy()?.view(range.start.min(end)..end)?;
@@ -424,8 +426,9 @@ impl ObjectHandle {
         }
     }
 
-    /// Handles a failed read attempt: reopens the object if its handle or version is gone, and
-    /// waits for the retry delay. Returns the final error if the read must not be retried.
+    /// Handles a failed read attempt. Reopens the object if the gateway no longer has the handle or
+    /// the version, and then waits for the retry delay. Returns the final error if the read must
+    /// not be retried.
     async fn prepare_retry(
         &self,
         binding: &Arc<Binding>,

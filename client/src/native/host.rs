@@ -1,16 +1,15 @@
-//! Transfers that use caller-owned memory, such as a training job's, instead of the client's
-//! buffers.
+//! Transfers that use caller-owned memory, such as a training job's, instead of buffers from the
+//! client's pool. Whether the CPU copies the data depends on the transport:
 //!
-//! Over `verbs`, the gateway's RDMA device reads and writes the memory in place, with no CPU copy.
-//! If the memory cannot be registered, PUTs and GETs are staged through a client buffer.
+//! - Over `verbs`, the gateway's RDMA device reads and writes the memory in place, with no CPU
+//!   copy. If the memory cannot be registered, PUTs and GETs are staged through a pool buffer.
+//! - Over `tcp`, and for GETs over `shm` and HTTP, data is copied once, directly between the memory
+//!   and the transport.
+//! - Over `shm`, the gateway cannot read the memory, so a PUT is staged through a pool buffer in
+//!   chunks.
 //!
-//! Over `tcp`, and for GETs over `shm` and HTTP, data is copied once, directly between the memory
-//! and the transport.
-//!
-//! Over `shm`, the gateway cannot read the memory, so a PUT is staged through a client buffer in
-//! chunks.
-//!
-//! Small objects are written to a slot, a buffer that the gateway grants in advance.
+//! A PUT of a small object is written to a slot: a gateway buffer that the client is given write
+//! access to in advance.
 //!
 //! Invariant: however a call ends, the memory is kept alive until nothing can access it. A grant
 //! (the gateway's remote access right) keeps the memory alive until the gateway has responded or
@@ -34,7 +33,7 @@ use tenfour_rdma::{Buffer, Frozen, HostMemory, HostRegion};
 type GetFuture<'a> =
     Pin<Box<dyn Future<Output = (Option<Buffer>, Result<Got, Failure>)> + Send + 'a>>;
 
-/// Chunk size in bytes for reads into memory that the device could not register.
+/// Chunk size in bytes for reads into memory that the RDMA device could not register.
 const STAGED_READ_CHUNK_BYTES: usize = 512 << 10;
 /// The only transport that transfers caller-owned memory without a CPU copy.
 const ZERO_COPY_TRANSPORT: &str = "verbs";
@@ -44,8 +43,7 @@ const ZERO_COPY_TRANSPORT: &str = "verbs";
 pub struct HostMemoryCounters {
     /// Transfers that an RDMA device made in place, with no CPU copy.
     pub zero_copy_transfers: u64,
-    /// Size in bytes of the memory that the gateway was granted access to for the zero-copy
-    /// transfers.
+    /// Total bytes that the gateway was granted access to in zero-copy transfers.
     pub zero_copy_bytes: u64,
     /// Bytes that the CPU copied to or from caller-owned memory.
     pub copied_bytes: u64,

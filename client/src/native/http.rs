@@ -47,8 +47,8 @@ pub(crate) struct HttpClient {
     has_responded: AtomicBool,
 }
 
-/// Builds a request for an object. `bucket` may end in a version selector; a version id in it
-/// becomes the `versionId` query parameter.
+/// Builds a request for an object. `bucket` may end in a `VersionSelector` suffix, as in
+/// `photos?versionId=…`. A version id in that suffix becomes the `versionId` query parameter.
 fn http_object_request(
     method: Method,
     bucket: &str,
@@ -217,9 +217,9 @@ impl HttpClient {
                 false,
             )
             .await;
-        // The request may have been rejected only because it asks for checksums, which needs access
-        // to the object's encryption key. A HEAD error has no body that would say so, so retry
-        // without checksums.
+        // The request asks for checksums, which needs access to the object's encryption key. That
+        // alone may have caused the rejection. A HEAD error has no body that gives the reason, so
+        // retry without checksums.
         let may_lack_key_access = |failure: &Failure| {
             matches!(
                 failure.error.code(),

@@ -58,8 +58,8 @@ pub(super) enum Event {
     Versions(Vec<VersionEntry>),
     /// The results of the next items of a batch.
     ItemResults(Vec<ItemResult>),
-    /// In a direct read, the chunks that the gateway has assigned to nodes. The client must reply
-    /// with a grant for each.
+    /// In a direct read (storage nodes write straight to the client), the chunks that the gateway
+    /// has assigned to nodes. The client must reply with a grant for each.
     Assigned(Vec<Chunk>),
     /// In a direct read, consecutive chunks have been written to the client's buffer. Holds the
     /// first chunk's offset, and each chunk's digest.
@@ -95,9 +95,9 @@ impl RequestGrants {
     }
 }
 
-/// Marks a gateway's in-memory copy of an open object as withdrawn when dropped. The guard is
-/// dropped when the gateway withdraws the copy, the object handle is closed, or the connection
-/// ends.
+/// Tracks an open object that the gateway has loaded into its memory for one-sided reads. Dropping
+/// the guard marks that loaded copy as withdrawn, so that reads stop using it. The guard is dropped
+/// when the gateway withdraws the copy, the object handle is closed, or the connection ends.
 pub(super) struct LoadedCopyGuard {
     pub(super) is_withdrawn: Arc<AtomicBool>,
     /// Dropping this sender wakes the task that unmaps the copy.
@@ -123,10 +123,9 @@ impl From<UnsentRequest> for Failure {
 }
 
 pub(super) struct PendingRequest {
-    /// Sends events to the caller. The channel is unbounded, but the protocol limits how many
-    /// events can be queued: besides the final response, at most 4 chunk destinations, 16 listing
-    /// messages, the results of one batch, or one message for each stripe that a direct read has in
-    /// flight.
+    /// Sends events to the caller. The channel is unbounded, but the protocol limits its length.
+    /// Besides the final response, it holds at most one of: 4 chunk destinations, 16 listing
+    /// messages, the results of one batch, or one message per stripe in flight in a direct read.
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) grants: RequestGrants,
     pub(super) _permit: OwnedSemaphorePermit,
@@ -149,8 +148,8 @@ pub(super) struct LinkState {
     pub(super) is_dead: bool,
     /// The gateway is shutting down: it completes requests in flight, but accepts no new ones.
     pub(super) is_stopping: bool,
-    /// When the gateway's current run of consecutive `ServiceUnavailable` responses started. `None`
-    /// if its last response was something else.
+    /// The time since which the gateway has sent only `ServiceUnavailable` responses. `None` if its
+    /// last response was something else.
     pub(super) unavailable_since: Option<Instant>,
     /// The gateway's in-memory copies of open objects that this client may read one-sided, by
     /// object handle id.
@@ -168,7 +167,7 @@ impl LinkCore {
 pub(crate) struct Link {
     pub(super) core: Arc<LinkCore>,
     pub(super) digest_kind: DigestKind,
-    /// Whether the gateway supports batches. Set by the first probe.
+    /// Whether the gateway supports batches. Set by the first batch call, which probes the gateway.
     pub(super) supports_batches: tokio::sync::OnceCell<bool>,
     sealer: tokio::sync::Mutex<FrameSigner>,
     request_permits: Arc<Semaphore>,
@@ -380,8 +379,8 @@ impl Link {
         })
     }
 
-    /// Takes a free slot, if any. A slot is a buffer that the gateway grants in advance for small
-    /// PUTs.
+    /// Takes a free slot, if any. A slot is a gateway buffer for small PUTs, to which the client is
+    /// given write access in advance.
     pub(super) fn take_slot(&self) -> Option<SlotGuard<'_>> {
         let slot = self.core.state().free_slots.pop()?;
         Some(SlotGuard {
@@ -467,8 +466,8 @@ impl Link {
 }
 
 /// Reserves a slot for one request. If the guard is dropped before the slot is written, the slot
-/// goes back on the free list. It would otherwise be lost, because the gateway hands a slot back
-/// only in its reply to a request that was written to it.
+/// goes back on the free list. Otherwise the slot would leak: the gateway hands a slot back only
+/// when it replies to a request that was written to that slot.
 pub(super) struct SlotGuard<'a> {
     core: &'a LinkCore,
     slot: RequestSlot,

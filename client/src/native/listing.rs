@@ -11,8 +11,8 @@ use std::sync::Arc;
 use tenfour_types::native::{Entry, LIST_WINDOW_MAX, Operation, Response, ToGateway};
 
 impl Client {
-    /// Lists keys, and returns them all in memory. For large listings, limit the result with
-    /// `options.most`, or use [`Client::list_each`].
+    /// Lists keys, and returns them all in memory. For large listings, limit the number of entries
+    /// with `options.most`, or use [`Client::list_each`].
     pub async fn list(&self, bucket: &str, options: &ListOptions) -> Result<Listed, Error> {
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let attempt_once = |route| async move {
@@ -34,9 +34,9 @@ impl Client {
         self.with_retries(&mut retry_state, attempt_once).await
     }
 
-    /// Lists keys, passing the entries to `on_entries` in batches as they arrive. A slow callback
-    /// applies backpressure to the gateway. Once `on_entries` has been called, a failure is no
-    /// longer retried. Returns the continuation token, if there are more keys.
+    /// Lists keys, and passes the entries to `on_entries` in batches as they arrive. A slow
+    /// callback applies backpressure to the gateway. Failures are retried only until the first call
+    /// of `on_entries`. Returns the continuation token, if there are more keys.
     pub async fn list_each(
         &self,
         bucket: &str,

@@ -99,8 +99,8 @@ struct ClientInner {
 }
 
 impl Client {
-    /// Registers the buffer pool and connects to the first reachable gateway. If no gateway is
-    /// reachable, falls back to HTTP if configured, or else retries for up to
+    /// Registers the buffer pool and connects to the first reachable gateway. If none is reachable,
+    /// the client falls back to HTTP. Without an HTTP address, it retries for up to
     /// [`ClientConfig::connect_deadline`].
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
         config.resolve_encryption()?;
@@ -124,8 +124,8 @@ impl Client {
         if providers.is_empty()
             || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp))
         {
-            // The buffer pool belongs to the `Domain`, which cannot be opened without a transport
-            // provider. So add TCP even if all calls go over HTTP.
+            // The buffer pool belongs to the RDMA `Domain`, which needs at least one transport
+            // provider. So add TCP, even if all calls go over HTTP.
             providers.push(Provider::Tcp);
         }
         let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);

@@ -1,9 +1,9 @@
-//! The client's connections to storage nodes, over which it receives the chunks of direct reads.
-//! They belong to one gateway session.
+//! The client's connections to storage nodes, for direct reads: the nodes write chunks of the
+//! object straight to the client. The connections belong to one gateway session.
 //!
-//! The client connects to a node the first time that node is assigned a chunk. If that fails, the
-//! gateway relays the node's chunks, and the client retries the connection with exponential
-//! backoff.
+//! The client connects to a node the first time the gateway assigns a chunk to that node. If that
+//! fails, the gateway relays the node's chunks, and the client retries the connection with
+//! exponential backoff.
 
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd as _, RawFd};
@@ -40,9 +40,8 @@ pub(super) struct NodeLinks {
 #[derive(Default)]
 struct State {
     nodes: HashMap<NodeId, NodeState>,
-    /// Until this time, reads do not ask the gateway for a direct read, so that a client that
-    /// cannot reach the nodes is not delayed. Set when a node fails while no other node is
-    /// connected.
+    /// Until this time, reads do not ask the gateway for a direct read. This avoids delays for a
+    /// client that cannot reach any node. Set when a node fails while no other node is connected.
     direct_reads_suspended_until: Option<Instant>,
 }
 
@@ -119,9 +118,10 @@ impl NodeLinks {
         }
     }
 
-    /// Starts a connection attempt, unless the node is connected, in backoff, or has one running.
-    /// Returns the running attempt for reads to wait on, or `None` if there is none or the previous
-    /// attempt failed.
+    /// Starts a connection attempt, unless the node is connected, is in backoff, or already has a
+    /// running attempt. Returns the running attempt, for reads to wait on. Returns `None` if there
+    /// is none. Also returns `None` if the previous attempt failed, so that reads do not wait for a
+    /// node that is probably down.
     fn start_connecting(
         self: &Arc<Self>,
         node_id: NodeId,
@@ -151,8 +151,8 @@ impl NodeLinks {
 
     async fn connect_to_node(&self, node_id: NodeId, endpoints: &[String]) -> Option<NodeLink> {
         let ticket = self.direct_read_offer.ticket;
-        // The session id is random, so clients are spread evenly over a node's equivalent
-        // endpoints.
+        // Pick the first endpoint from the session id. The id is random, so clients spread evenly
+        // over a node's equivalent endpoints.
         let start_index = usize::from(ticket.session as u16) + node_id.0 as usize;
         for endpoint in self.domain.candidate_endpoints(endpoints, start_index) {
             let options = ConnectOptions {

@@ -1,4 +1,4 @@
-//! GET, HEAD and DELETE of objects. PUT is in `put`.
+//! GET, HEAD and DELETE of objects. PUT is in the module `put`.
 
 use super::config::GetOptions;
 use super::digest::DigestKind;
@@ -35,10 +35,11 @@ impl From<&GetOptions> for Read {
 impl Client {
     /// Reads an object, or a range of it, into the start of a buffer.
     ///
-    /// The buffer is returned on both success and failure, unless it was lost with a broken
-    /// connection; after a failure its content is unspecified. If this future is dropped, the
-    /// buffer goes back to the client's pool once the gateway has finished with it. A range longer
-    /// than the buffer is rejected with `InvalidRequest`, and an empty range with
+    /// The buffer is returned on both success and failure, unless it could not be reclaimed after
+    /// the connection broke. After a failure, its content is unspecified. If this future is
+    /// dropped, the buffer goes back to the client's pool once the gateway has finished with it.
+    ///
+    /// A range longer than the buffer is rejected with `InvalidRequest`, and an empty range with
     /// `InvalidArgument`.
     pub async fn get_object(
         &self,
@@ -203,9 +204,11 @@ impl Client {
             .map(drop)
     }
 
-    /// Like `delete_object`, but deletes one version if `bucket` ends in a version selector. Set
-    /// `is_permanent_delete` if the request deletes a version whose id is never reused (any but the
-    /// `null` version), which makes the request safe to retry.
+    /// Like `delete_object`, but deletes one version if `bucket` ends in a `VersionSelector` suffix
+    /// that names it.
+    ///
+    /// Set `is_permanent_delete` when deleting any version except the `null` version. Such a
+    /// version's id is never reused, so the request is safe to retry.
     pub(super) async fn delete_object_or_version(
         &self,
         bucket: &str,
@@ -276,8 +279,8 @@ impl Client {
     }
 }
 
-/// Parses the response to a GET whose destination buffer has `capacity` bytes. Returns the result,
-/// and the digest that the data must match.
+/// Parses the response to a GET whose destination buffer is `capacity` bytes long. Returns the
+/// result, and the digest that the data must match.
 pub(super) fn parse_read_response(
     response: Response,
     capacity: usize,

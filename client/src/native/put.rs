@@ -19,8 +19,7 @@ use tenfour_types::{Scaled as _, Wire as _};
 use tokio::time::timeout;
 
 /// The result of a PUT, and the new version's id. The id is set only if the bucket is versioned.
-/// Over the native protocol, the request must also have asked for it with
-/// `VersionSelector::ReportVersions`.
+/// Over RDMA, the request must also have asked for the id with `VersionSelector::ReportVersions`.
 pub(super) type StoredWithVersionId = (Stored, Option<String>);
 
 impl Client {
@@ -39,7 +38,8 @@ impl Client {
             .0)
     }
 
-    /// Like `put_object`, but `bucket` may have a version selector appended.
+    /// Like `put_object`, but `bucket` may end in a `VersionSelector` suffix, and the version id is
+    /// returned too.
     pub(super) async fn put_with_version_selector(
         &self,
         bucket: &str,

@@ -10,8 +10,8 @@ use std::ops;
 use std::sync::Arc;
 use tenfour_types::native::{Conditions, Range, Tag};
 
-/// A read that is split into several GETs: the object's metadata from an initial HEAD, whose ETag
-/// every GET requires, and the byte range to read.
+/// A read that is split into several GETs. An initial HEAD supplies the object's metadata and the
+/// byte range to read. Every GET requires the ETag from that HEAD.
 pub(super) struct SplitRead {
     head: Head,
     bytes: usize,

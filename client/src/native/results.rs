@@ -10,8 +10,8 @@ use tenfour_types::{Checksum, ETag};
 pub struct Served {
     /// Transport between client and gateway: `shm`, `tcp`, `verbs` or `http`.
     pub carrier: String,
-    /// Transport between gateway and nodes, if the gateway reports it; `direct` if the nodes wrote
-    /// the data straight to this client.
+    /// Transport between the gateway and the storage nodes, or `direct` if the nodes wrote the data
+    /// straight to this client. Empty if the gateway does not report it.
     pub fabric: String,
 }
 

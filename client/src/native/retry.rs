@@ -1,25 +1,32 @@
 //! Retry policy: which failed calls are retried, and why that is safe.
 //!
 //! An attempt had no effect if it failed *before* its request was sent, or if the gateway rejected
-//! it with a retryable error. Any call can then be retried.
+//! it with a retryable error. Any call can then be retried. The same holds for a push-mode PUT that
+//! broke before its last chunk was written, because the gateway commits nothing until it has every
+//! byte.
 //!
 //! The outcome is unknown if the connection broke *after* the request was sent, or if the gateway
 //! reports it as unknown. The change was then applied completely or not at all, or may still be
-//! applied. Whether the call is retried depends on its kind:
+//! applied. These calls are still retried:
 //!
-//! | call | retried? | reason |
-//! |---|---|---|
-//! | GET, HEAD, LIST | yes | it changes nothing |
-//! | PUT or DELETE with `If-Match`, PUT with `If-None-Match: *` | yes | the retry cannot undo another client's intervening write, because its precondition would fail. The exception is a write that restores exactly the state in the precondition (ETags depend only on content), which the caller has agreed to replace |
-//! | PUT without a precondition, or with `If-Match: *` | only with `RetryPolicy::overwrite` | the retry could overwrite another client's acknowledged write. The caller gets [`super::Error::OutcomeUnknown`] |
-//! | DELETE without a precondition | only with `RetryPolicy::overwrite` | likewise, it could delete another client's write |
-//! | DELETE of a specific version | yes | it cannot remove another client's newer version |
-//! | a push that broke before its last chunk was written | yes, with any precondition | the gateway commits nothing until it has every byte |
-//! | an item of a batch | as the single call | only the items that failed are sent again |
-//! | upload a part | yes | it stores the same bytes under the same part number, and only the upload's creator uses its id |
-//! | complete an upload | yes | completing it again returns the same result and changes nothing |
-//! | abort an upload | yes | `NoSuchUpload` on a retry means that the abort succeeded |
-//! | create an upload | yes | the first attempt may leave an orphaned upload, which holds no data, and is removed with the bucket or by listing and aborting it |
+//! - GET, HEAD and LIST: they change nothing.
+//! - PUT or DELETE with `If-Match`, and PUT with `If-None-Match: *`: if another client wrote in
+//!   between, the retry's precondition fails. It still passes if that client restored exactly the
+//!   state in the precondition, since ETags depend only on content. The caller has agreed to
+//!   replace that state.
+//! - DELETE of a specific version: it cannot remove another client's newer version.
+//! - UploadPart: it stores the same bytes under the same part number, and only the upload's creator
+//!   uses the upload id.
+//! - CompleteMultipartUpload: completing again returns the same result and changes nothing.
+//! - AbortMultipartUpload: `NoSuchUpload` on a retry means that the abort succeeded.
+//! - CreateMultipartUpload: the first attempt may leave an orphaned upload, which holds no data. It
+//!   is removed with the bucket, or by listing and aborting it.
+//!
+//! A PUT or DELETE without a precondition, or a PUT with `If-Match: *`, could undo another client's
+//! acknowledged write. It is retried only with `RetryPolicy::overwrite`. Otherwise the caller gets
+//! [`super::Error::OutcomeUnknown`].
+//!
+//! Each item of a batch is retried like the single call. Only the items that failed are sent again.
 //!
 //! Once an attempt has had an unknown outcome, a rejection of a later attempt does not show whether
 //! the earlier one was applied. A precondition may fail because of the first attempt or because of
@@ -27,9 +34,10 @@
 //! [`super::Error::OutcomeUnknown`]. Two cases count as success instead: a delete or abort that
 //! finds nothing left to remove, and a `create_bucket` that gets `BucketAlreadyOwnedByYou`.
 //!
-//! A gateway restart takes seconds, so retries within `RetryPolicy::patience` of the first failure
-//! do not count against the attempt limit. Until the client has received its first response, this
-//! period is capped at `ClientConfig::connect_deadline`, so that wrong addresses fail fast.
+//! A gateway restart takes seconds. So for a period after the first failure
+//! (`RetryPolicy::patience`), retries do not count against the attempt limit. Until the client has
+//! received its first response, this period is capped at `ClientConfig::connect_deadline`, so that
+//! wrong addresses fail fast.
 //!
 //! The backoff doubles up to one second. It has jitter, so that clients that lost the same gateway
 //! do not all reconnect at once.
@@ -130,9 +138,9 @@ impl RetryState {
 impl Client {
     /// Repeats a call until it succeeds, fails permanently, or runs out of attempts.
     ///
-    /// `attempt_once` is deliberately a closure that returns a future, and not an `AsyncFnMut`: the
-    /// compiler cannot prove that a future holding a borrowing async closure is `Send`, so callers
-    /// would be unable to spawn the call.
+    /// `attempt_once` is deliberately a closure that returns a future, and not an `AsyncFnMut`.
+    /// With an async closure that borrows, the compiler cannot prove that the call's future is
+    /// `Send`, so callers could not spawn it.
     pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
         &'a self,
         retry_state: &mut RetryState,

@@ -1,4 +1,4 @@
-//! Establishes and replaces the connection shared by all calls of a client.
+//! Establishes and replaces the gateway connection (`Link`) that all calls of a client share.
 //!
 //! A single task connects on behalf of all waiting calls. A call waits only briefly if it has a
 //! fallback: HTTP, or the old connection that is being replaced. Calls in flight on a replaced
@@ -22,9 +22,11 @@ use tokio::time::{Instant, timeout};
 /// Minimum time from a failed connection attempt to the next one, while calls have a fallback. Also
 /// the minimum time between two failovers to another gateway.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time that calls with a fallback wait for a connection attempt, measured from the
-/// attempt's start. Also how long a gateway must keep returning `ServiceUnavailable` before the
-/// client fails over.
+/// Used for two timeouts:
+///
+/// - How long a call that has a fallback waits for a connection attempt, measured from the
+///   attempt's start.
+/// - How long a gateway must keep returning `ServiceUnavailable` before the client fails over.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Age at which a connection is replaced. This is one hour before the gateway ends the connection's
 /// session, so that calls in flight have time to finish.
@@ -52,7 +54,7 @@ pub(super) struct SharedLink {
     last_failover_time: Option<Instant>,
     /// Time of the last connection attempt, if that attempt failed.
     last_connect_failure_time: Option<Instant>,
-    /// All connections that may still hold memory, including replaced ones.
+    /// All connections that may still be open and hold registered memory, including replaced ones.
     connections: Vec<Weak<LinkCore>>,
 }
 
@@ -75,9 +77,9 @@ impl PendingConnect {
 impl SharedLink {
     /// Returns the endpoints to try, with their indexes, starting at `endpoint_index`.
     ///
-    /// While the current connection still works and is only being renewed, returns only that
-    /// connection's endpoint. If that gateway has no capacity for a second connection, the client
-    /// keeps retrying it until it connects or the current session ends.
+    /// If the current connection still works and is being replaced only because of its age, returns
+    /// only its endpoint. That gateway may have no capacity for a second connection. The client
+    /// then keeps retrying it until it connects or the current session ends.
     fn endpoints_to_try(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
         let endpoint_count = if self.link.is_some() {
             1
@@ -222,8 +224,7 @@ impl Client {
         self.route_with_timeout(FALLBACK_TIMEOUT.scaled()).await
     }
 
-    /// Like `route`, but a call that has a fallback waits for a connection attempt until `max_wait`
-    /// after the attempt started, instead of `FALLBACK_TIMEOUT`.
+    /// Like `route`, but with `max_wait` in place of `FALLBACK_TIMEOUT`.
     pub(super) async fn route_with_timeout(
         &self,
         max_wait: Duration,
@@ -309,9 +310,9 @@ async fn connect_to_first_available(
     Err(last_error)
 }
 
-/// Returns whether a connect error must fail the call, without trying other endpoints or HTTP. This
-/// applies to rejected credentials, which every endpoint would reject, and to an untrusted peer,
-/// which must not be able to force a silent downgrade to HTTP.
+/// Returns whether a connect error must fail the call, without trying other endpoints or HTTP.
+/// Rejected credentials are fatal, because every endpoint would reject them. An untrusted peer is
+/// fatal, so that it cannot force a silent downgrade to HTTP.
 fn is_fatal_connect_error(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::Untrusted(_)) && !error.is_retryable()
 }

@@ -81,8 +81,8 @@ impl Client {
             .0)
     }
 
-    /// Like `complete_upload`, but `bucket` may have a `VersionSelector` appended. Also returns the
-    /// new version's id, if the gateway reports one.
+    /// Like `complete_upload`, but `bucket` may end in a `VersionSelector` suffix, as in
+    /// `photos?versions`. Also returns the new version's id, if the gateway reports one.
     pub(super) async fn complete_upload_with_selector(
         &self,
         bucket: &str,

@@ -15,8 +15,9 @@ use tenfour_types::BucketName;
 use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, VersionSelector};
 
 /// Returns whether `error` means that the gateway is too old to support object versioning.
-/// `resource` is the request's bucket name with a `VersionSelector` appended. An old gateway treats
-/// the selector as part of the name, and rejects that name as invalid.
+/// `resource` is the request's bucket name with a `VersionSelector` suffix, as in
+/// `photos?versions`. An old gateway treats the suffix as part of the name, and rejects that name
+/// as invalid.
 pub(super) fn is_selector_unsupported_error(resource: &str, error: &Error) -> bool {
     let (bucket, selector) = VersionSelector::split(resource);
     selector != VersionSelector::None
@@ -118,7 +119,7 @@ impl Client {
         .await
     }
 
-    /// Permanently deletes `version` or, if it is `None`, deletes the object as
+    /// Permanently deletes the version with the given id. Without an id, deletes the object as
     /// [`Client::delete_object`] does. The result identifies the deleted version or the new delete
     /// marker.
     pub async fn delete_version(
@@ -155,8 +156,8 @@ impl Client {
         }
     }
 
-    /// Lists versions and delete markers. The whole result is held in memory; `options.most` limits
-    /// the number of entries. Over HTTP, a page has at most 1,000 entries.
+    /// Lists versions and delete markers. The whole result is held in memory, so limit the number
+    /// of entries with `options.most`. Over HTTP, a call returns at most 1,000 entries.
     pub async fn list_versions(
         &self,
         bucket: &str,

@@ -1,5 +1,6 @@
-//! The `s3rdma-rc` protocol, in which one RDMA connection serves many requests. For each request,
-//! the gateway reads or writes the client memory that the request's token describes.
+//! The `s3rdma-rc` protocol, in which one RDMA connection serves many requests. Each HTTP request
+//! carries a token: a header that describes a range of client memory. The gateway reads or writes
+//! that memory.
 
 use super::{
     HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, parse_bytes_transferred,
@@ -54,8 +55,8 @@ impl TokenConnection<'_> {
         &self.queue_pair
     }
 
-    /// Builds the request token for `bytes` bytes of client memory at `remote`, which must be
-    /// exposed to the gateway on this connection.
+    /// Builds the token that describes `bytes` bytes of client memory at `remote`. The memory must
+    /// already be exposed to the gateway on this connection.
     pub fn token(&self, remote: RemoteAddress, bytes: u64) -> RcToken {
         RcToken {
             session: self.session,

@@ -1,10 +1,10 @@
-//! The `hipobj-rc-v2` protocol, which negotiates each transfer. The client sends a `prepare_and_connect`
-//! request, connects a queue pair, and sends a `ready` request. The data moves while `ready` is
-//! outstanding.
+//! The `hipobj-rc-v2` protocol, which negotiates each transfer. The client sends a "prepare"
+//! request over HTTP, connects a queue pair, and sends a "ready" request. The data moves while the
+//! "ready" request is outstanding.
 //!
-//! For a PUT, the client writes into memory that the gateway has exposed, and signals completion
-//! with the WRITE's immediate data. For a GET, the gateway writes into memory that the client has
-//! exposed, with immediate data on the last WRITE.
+//! For a PUT, the client writes into memory that the gateway has exposed. For a GET, the gateway
+//! writes into memory that the client has exposed. The last WRITE signals completion with its
+//! immediate data, which is the transfer's cookie: a random number that the client chooses.
 
 use super::{
     HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, parse_bytes_transferred,
@@ -22,16 +22,17 @@ use tenfour_types::rdma_token::control::{
 use tenfour_types::rdma_token::headers::{ETAG, PREPARE_PATH, READY_PATH};
 use tokio::time::{sleep, timeout};
 
-/// How long the client waits after sending `ready` before it writes, so that the gateway can
-/// connect its queue pair. Packets that arrive earlier would be lost and have to be retransmitted.
+/// How long the client waits between sending the "ready" request and writing, so that the gateway
+/// can connect its queue pair. Packets that arrive earlier would be lost and have to be
+/// retransmitted.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// How long a GET waits for the receive completion of the gateway's last WRITE, after the gateway
 /// has reported over HTTP that it wrote everything.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TokenClient {
-    /// Stores `body` using a negotiated (`hipobj-rc-v2`) transfer: as an object or, if `part` gives
-    /// an upload id and part number, as a part of a multipart upload.
+    /// Stores `body` as an object, using a negotiated (`hipobj-rc-v2`) transfer. If `part` gives an
+    /// upload id and a part number, stores it as that part of a multipart upload instead.
     pub async fn put_agreed(
         &self,
         (bucket, key): (&str, &str),
@@ -188,7 +189,7 @@ impl TokenClient {
         Ok(headers)
     }
 
-    /// Sends the `prepare_and_connect` request, which announces a transfer, and connects the local queue pair
+    /// Sends the "prepare" request, which announces a transfer. Then connects the local queue pair
     /// to the gateway's.
     async fn prepare_and_connect(
         &self,

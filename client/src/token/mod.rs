@@ -93,7 +93,7 @@ pub enum TokenCallError {
     /// The gateway rejected the request, or could not be reached.
     #[error(transparent)]
     Http(#[from] ClientError),
-    /// The gateway does not support RDMA transfers, or declined this one. Nothing was stored.
+    /// The gateway does not support RDMA transfers, or declined this transfer. Nothing was stored.
     #[error("the gateway declined the RDMA transfer: {0}")]
     Declined(String),
     /// The gateway's response was malformed.

@@ -27,7 +27,7 @@ pub struct AuditSection {
     /// URL of the webhook to which log lines are posted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub webhook: Option<String>,
-    /// File with the token to send to the webhook.
+    /// File with the bearer token to send to the webhook.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
     /// What the gateway does while the audit log cannot be written. With `drop`, it keeps serving

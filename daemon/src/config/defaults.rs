@@ -91,7 +91,7 @@ pub(crate) fn codec() -> String {
 pub(crate) fn etag() -> String {
     "md5".to_owned()
 }
-/// Default of `sigv2`, which selects the requests that may use Signature Version 2.
+/// Default of the `sigv2` option, which selects the requests that may use Signature Version 2.
 pub fn sigv2() -> String {
     "presigned".to_owned()
 }

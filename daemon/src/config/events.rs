@@ -1,5 +1,5 @@
-//! The `[[events]]` sections of a gateway's configuration file, which define targets for bucket
-//! notifications.
+//! The `[[events]]` sections of a gateway's configuration file. Each defines an event target: a
+//! destination for bucket notifications.
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ pub struct EventsSection {
     pub name: String,
     /// The URL that each event is posted to.
     pub webhook: Option<String>,
-    /// File with the token to send to the webhook.
+    /// File with the bearer token to send to the webhook.
     pub token_file: Option<PathBuf>,
     /// Comma-separated NATS servers, each `nats://HOST:PORT`.
     pub nats: Option<String>,

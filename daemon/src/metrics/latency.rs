@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_ops::counters::{BucketMetrics, RequestMetrics};
 use tenfour_types::metrics::{BOUNDS_MICROS, DiskMetrics, HistogramSnapshot, ReplicaMetrics};
 
-/// Already recorded histograms, one per label set, to be encoded as one Prometheus metric family.
+/// Histogram snapshots, one per label set, that are encoded as one Prometheus metric family.
 #[derive(Debug)]
 struct HistogramFamily(Vec<(Labels, HistogramSnapshot)>);
 
@@ -254,8 +254,8 @@ mod tests {
     use tenfour_types::metrics::Histogram;
     use tenfour_types::{DiskId, MetaGroupId, NodeId};
 
-    /// Returns the value of one sample. `metric` is the name followed by the labels, exactly as
-    /// they appear on the page.
+    /// Returns the value of one sample. `metric` is the metric name followed by its labels, exactly
+    /// as they appear in the text of the metrics page.
     fn find_metric_value(page: &str, metric: &str) -> Option<f64> {
         page.lines()
             .find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())

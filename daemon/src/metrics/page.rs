@@ -71,8 +71,8 @@ impl MetricsPage {
         self.0.register(format!("tenfour_{name}"), help, family);
     }
 
-    /// Records whether the metadata service responded. If it did not, also reports the health state
-    /// as critical.
+    /// Adds a gauge that shows whether the metadata service responded. If it did not, also reports
+    /// the cluster's health as critical.
     pub fn add_metadata_up(&mut self, is_up: bool) {
         let help = "1 if the metadata service responded to this scrape; otherwise only gateway metrics \
              are present";
@@ -101,7 +101,7 @@ impl MetricsPage {
         self.add_redundancy(health);
     }
 
-    /// Adds the age of the newest backup.
+    /// Adds the age of the newest metadata backup.
     pub fn add_backups(&mut self, backups: &Backups) {
         if let Some(newest_backup) = backups.newest() {
             let now_seconds = SystemTime::now()
@@ -137,7 +137,7 @@ impl MetricsPage {
         );
     }
 
-    /// Adds the backlog metrics of each event target.
+    /// Adds the backlog metrics of each event target (a destination for bucket notifications).
     fn add_event_backlogs(&mut self, backlogs: &BTreeMap<String, EventBacklog>) {
         let samples_of = |read_field: fn(&EventBacklog) -> f64| {
             backlogs.iter().map(move |(target, backlog)| {
@@ -271,8 +271,8 @@ impl MetricsPage {
         );
     }
 
-    /// Adds a gauge for each metadata replica and group: how long its full memtables have been
-    /// waiting to be flushed.
+    /// Adds one gauge for each metadata group on each replica. The gauge shows how long the group's
+    /// full memtables have been waiting to be flushed.
     pub fn add_flush_waits(&mut self, waits: &[FlushWait]) {
         let values = waits.iter().map(|wait| {
             let labels = vec![
@@ -293,8 +293,8 @@ impl MetricsPage {
             tolerance,
             ..
         } = health;
-        // Export -1 for "none" instead of omitting the metric, because a missing metric triggers no
-        // alert.
+        // When data is already unavailable, there is no failure count. Export -1 instead of
+        // omitting the metric, because a missing metric triggers no alert.
         let count_or_minus_one = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
         if !effective_map.groups.is_empty() {
             let help = "Number of additional nodes that can fail without data loss; -1 if some objects are \
@@ -470,8 +470,8 @@ impl MetricsPage {
         );
     }
 
-    /// Adds one metric family per gateway counter, with one sample per gateway. The counter names
-    /// are taken from the first gateway.
+    /// Adds one metric family for each counter name that the first gateway reports. Each family has
+    /// one sample per gateway.
     pub fn add_gateway_counters(&mut self, gateways: &[(String, Counters)]) {
         let counter_names = gateways
             .first()

@@ -1,4 +1,4 @@
-//! Decides whether a metadata replica has caught up with the leaders of its groups.
+//! Decides whether a metadata replica has caught up with the leaders of its Raft groups.
 
 use super::readiness::{NotReadyReason, Readiness};
 use std::convert::Infallible;
@@ -10,9 +10,9 @@ use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Polls the replicas forever, and sets `readiness` according to whether this replica has caught
-/// up. The replica is identified by its address, because its id changes when it rejoins after
-/// losing its data.
+/// Polls all metadata replicas forever, and sets `readiness` according to whether the local replica
+/// has caught up. The local replica is identified by its address, because its id changes when it
+/// rejoins after losing its data.
 pub(super) async fn monitor_catch_up(
     config: &MetadataConfig,
     own_address: &HostPort,
@@ -65,8 +65,8 @@ fn check_caught_up(
         } = leader_status;
         let is_member = voters.contains(&replica_id) || learners.contains(&replica_id);
         // Every replica must be a member of group 0, but need not be a member of the other groups.
-        // However, if this replica lost its data and rejoined under a new id, an unresponsive voter
-        // in any group may be this replica's old id. In that case it is not ready until it has
+        // However, this replica may have lost its data and rejoined under a new id. An unresponsive
+        // voter in any group may then be its old id, so this replica is not ready until it has
         // replaced that voter.
         if !voters.contains(&replica_id)
             && (!voters.iter().all(is_responding) || (!is_member && *group == MetaGroupId(0)))

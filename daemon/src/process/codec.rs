@@ -72,8 +72,8 @@ impl Encoder {
     }
 
     /// Registers the gateway's buffer pool with the GPU for direct access, and benchmarks the GPU
-    /// against the CPU. Takes less than a second. If the GPU is no better for any operation, it is
-    /// released for other processes to use.
+    /// against the CPU. Takes less than a second. If no operation benefits from the GPU, releases
+    /// the GPU for other processes to use.
     pub fn calibrate(&mut self, gateway: &Gateway) {
         let Some(gpu) = &self.gpu else { return };
         let pool = gateway.pool().clone();

@@ -19,8 +19,9 @@ const CONNECTIONS_MAX: usize = 256;
 /// Interval between bind attempts while the port is in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Derives the console's HTTP and admin configurations from the S3 listener's, with
-/// virtual-hosted-style requests turned off. Returns `None` if the console is disabled.
+/// Derives the console's HTTP and admin configurations from those of the S3 listener.
+/// Virtual-hosted-style requests are turned off for the console. Returns `None` if the console is
+/// disabled.
 pub fn config(
     gateway_file: &GatewayFile,
     s3_config: &HttpConfig,

@@ -29,8 +29,8 @@ pub struct CounterSocket {
 }
 
 impl CounterSocket {
-    /// Listens at `path`, replacing any existing socket. That is safe because gateways with the
-    /// same name never run concurrently, so an existing socket is always stale.
+    /// Listens at `path`, replacing any existing socket. The path belongs to one gateway, which
+    /// never runs twice at the same time, so an existing socket is always stale.
     pub fn open(path: &Path) -> Result<Self> {
         let error_context = || format!("failed to listen on {}", path.display());
         match std::fs::remove_file(path) {
@@ -68,7 +68,7 @@ impl CounterSocket {
 
 impl Drop for CounterSocket {
     fn drop(&mut self) {
-        // If the removal fails, the next start replaces the file.
+        // If the removal fails, `open` replaces the file when the gateway next starts.
         let _ = std::fs::remove_file(&self.path);
     }
 }

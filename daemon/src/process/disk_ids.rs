@@ -1,8 +1,8 @@
 //! Assigns ids to disks that have no fixed id in the node's configuration.
 //!
 //! A disk's superblock records its id, so an id has to be chosen only for a directory without a
-//! superblock. Invariant: such a directory does not become a new disk if it could be the unmounted
-//! mount point of a known disk that is not marked lost.
+//! superblock. Such a directory could be the unmounted mount point of a registered disk. Invariant:
+//! in that case it does not become a new disk, unless the registered disk is marked lost.
 
 use crate::config::DiskSection;
 use anyhow::{Context, Result};
@@ -27,9 +27,13 @@ pub(super) enum DirContents {
     Unknown,
 }
 
-/// Returns a disk id for each directory, in order. The first of these applies: the fixed id, the id
-/// in the superblock, the preferred id, the id of a registered disk that no other directory holds,
-/// an unused id.
+/// Returns a disk id for each directory, in order. Each directory gets the first id that applies:
+///
+/// 1. the fixed id in its configuration section;
+/// 2. the id in its superblock;
+/// 3. the preferred id in its configuration section;
+/// 4. the id of one of this node's registered disks that no other directory holds;
+/// 5. an unused id.
 pub(super) fn assign_ids(
     node: NodeId,
     dirs: &[(&DiskSection, DirContents)],
@@ -101,7 +105,7 @@ mod tests {
     use tenfour_placement::{Disk, DiskState};
 
     /// Runs `assign_ids` for node 7. `dirs` holds each directory's preferred id (0 for none) and
-    /// its contents. `live_ids` and `lost_member_ids` are the node's disks in the cluster map.
+    /// its contents. `live_ids` and `lost_ids` are the node's disks in the cluster map.
     fn assigned_ids(dirs: &[(u32, DirContents)], live_ids: &[u32], lost_ids: &[u32]) -> Vec<u32> {
         let mut map = ClusterMap::default();
         for (ids, state) in [(live_ids, DiskState::Up), (lost_ids, DiskState::Poisoned)] {

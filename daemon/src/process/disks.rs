@@ -1,12 +1,12 @@
 //! Determines which disk (`[[target]]` in the configuration) each configured directory holds.
 //!
 //! The metadata service decides whether a disk is new. An empty directory is never initialized with
-//! a disk id that the service already knows. With `replace_lost`, an empty directory configured
-//! with a known id instead becomes a new disk that replaces the lost one. The service assigns the
-//! new id, which is then recorded in the directory's superblock.
+//! a disk id that the service already knows. If an empty directory is configured with a known id
+//! and with `replace_lost`, it becomes a new disk that replaces the lost one. The service assigns
+//! the new id, which is then recorded in the directory's superblock.
 //!
 //! A directory with a damaged superblock is treated like an empty one, after its remaining files
-//! are moved aside.
+//! (leftovers) are moved aside.
 
 use super::disk_ids::{DirContents, assign_ids};
 use crate::config::{DiskSection, NodeFile};
@@ -31,9 +31,9 @@ pub struct ConfiguredDisk<'a> {
     pub section: &'a DiskSection,
     pub id: DiskId,
     pub(super) capacity_bytes: u64,
-    /// Set if the directory holds files of a lost disk that could not be moved aside at startup,
-    /// because the directory is a mount point. No replacement disk can be created in it while those
-    /// files remain.
+    /// Set if the directory holds leftover files of a lost disk, and could not be renamed at
+    /// startup because it is a mount point. No replacement disk can be created in the directory
+    /// while those files remain.
     pub(super) is_blocked_by_leftovers: bool,
 }
 
@@ -49,7 +49,7 @@ impl ConfiguredDisk<'_> {
         }
     }
 
-    /// Placement weight: the capacity in GiB.
+    /// Returns the capacity in GiB, but at least 1.
     pub fn weight(&self) -> u32 {
         (self.capacity_bytes >> 30).clamp(1, u64::from(u32::MAX)) as u32
     }
@@ -134,8 +134,10 @@ fn inspect_dir(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirCo
 }
 
 /// Returns the capacity of the disk `id`. Without a configured capacity, this is normally the size
-/// of the directory's file system. If a known disk has no superblock, it may not be mounted and the
-/// directory may be on another file system, so the capacity in the cluster map is used instead.
+/// of the directory's file system.
+///
+/// A known disk without a superblock may be unmounted, so its directory may be on another file
+/// system. In that case, the capacity in the cluster map is used instead.
 fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
     match map.disks.get(&id) {
         Some(disk)
@@ -158,9 +160,9 @@ pub(super) fn check_new_disk_is_mounted(section: &DiskSection) -> Result<()> {
     }
 }
 
-/// Rejects a capacity that exceeds the size of the directory's file system, because that suggests
-/// that the disk is not mounted and the directory is on the system disk. A directory that already
-/// has a superblock is always accepted.
+/// Rejects a configured capacity that exceeds the size of the directory's file system. Such a
+/// mismatch suggests that the disk is not mounted, and that the directory is on the system disk. A
+/// directory that already has a superblock is always accepted.
 pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
     let Some(filesystem_bytes) = dir
         .ancestors()
@@ -261,8 +263,8 @@ async fn resolve_disk<'a>(
     }
 }
 
-/// Whether the directory holds files of a previous disk. Ignores `lost+found`. Also ignores the
-/// superblock: a new disk writes it first, so a superblock alone may be from an interrupted
+/// Whether the directory holds files of a previous disk. Ignores `lost+found` and the superblock. A
+/// new disk writes its superblock first, so a lone superblock may come from an interrupted
 /// initialization.
 fn has_leftovers(dir: &Path) -> io::Result<bool> {
     let names = match fs::read_dir(dir) {

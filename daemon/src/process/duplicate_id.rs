@@ -1,8 +1,8 @@
 //! Detects that a node's `id` belongs to another machine, typically because the configuration file
 //! was copied from there.
 //!
-//! Without this check, the cluster would mistake this machine for the other one, find that
-//! machine's disks missing, and mark them lost.
+//! Without this check, the cluster would mistake this machine for the other one. It would then find
+//! the other machine's disks missing, and mark them lost.
 
 use super::disks::configured_disk_ids;
 use crate::config::{DiskSection, NodeFile};
@@ -14,8 +14,12 @@ use tenfour_placement::{ClusterMap, DiskState};
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint, ListenEndpoint};
 use tenfour_types::{ClusterId, NodeId};
 
-/// Fails if all of these hold: this node's id is registered with other IP addresses, none of the
-/// disks registered under that id is present on this machine, and the node would create new disks.
+/// Fails if all of these hold:
+///
+/// - this node's id is registered with other IP addresses;
+/// - none of the disks registered under that id is present on this machine;
+/// - the node would create new disks.
+///
 /// A node that is only waiting for its disks to be mounted is allowed to start.
 pub async fn reject_duplicate_id(
     node_config: &NodeFile,
@@ -46,7 +50,7 @@ pub async fn reject_duplicate_id(
         return Ok(());
     }
     // `tenfour up` may be restarted with other addresses of the same machine. If a registered
-    // address can be bound here, this is that same machine.
+    // address can be bound here, the node was registered from this machine.
     let is_same_machine = registered_ips
         .iter()
         .any(|address| TcpListener::bind((*address, 0)).is_ok());

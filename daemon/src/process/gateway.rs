@@ -1,9 +1,10 @@
-//! `tenfour gateway`: serves S3 over HTTP and RDMA, and accesses the nodes over the fabric.
+//! `tenfour gateway`: serves S3 over HTTP and RDMA, and accesses the storage nodes over the
+//! internal network (the fabric).
 //!
 //! The gateway binds its port first, and takes its lease (its registration with the metadata
-//! service) last. Taking a lease ends any earlier lease under the same gateway name, so with this
-//! order a failed start cannot disturb a running gateway of that name. The lease is released on
-//! every orderly exit, including a shutdown requested during startup.
+//! service) last. Taking a lease ends any earlier lease under the same gateway name. This order
+//! therefore ensures that a failed start cannot disturb a running gateway of that name. The lease
+//! is released on every orderly exit, including a shutdown requested during startup.
 
 use super::codec::{self, Encoder};
 use super::monitoring::MonitoringEndpoints;
@@ -42,12 +43,14 @@ use tenfour_types::{HostPort, Scaled};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Minimum value of `lifecycle_day`, which tests shorten so that lifecycle rules apply sooner.
+/// Minimum value of the `lifecycle_day` option: the length of a day in bucket lifecycle rules.
+/// Tests shorten the day so that rules apply sooner.
 const LIFECYCLE_DAY_MIN: Duration = Duration::from_secs(1);
 /// Minimum interval between deliveries of bucket access logs. Each delivery creates one object per
 /// logged bucket.
 const BUCKET_LOGS_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Valid sizes of `direct_read_window`, other than 0.
+/// Valid nonzero values of the `direct_read_window` option, in bytes. The option limits the data in
+/// flight from storage nodes straight to one client.
 const DIRECT_READ_WINDOW_RANGE: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
 /// `coredump_filter` value (see core(5)) that dumps ELF headers and no memory.
 const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
@@ -55,11 +58,10 @@ const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
 const STARTING_MESSAGE: &str =
     "the gateway is starting and waiting for the metadata service; see its log for details";
 
-/// What an operator command needs from the gateway in which it runs, when it is invoked through the
-/// admin API.
+/// The gateway state that an operator command needs when it runs inside a gateway, invoked through
+/// the admin API.
 pub struct GatewayCommandContext {
     pub gateway: Gateway,
-    /// The gateway's name.
     pub name: String,
     pub config_path: PathBuf,
     pub cluster: ClusterSection,
@@ -206,7 +208,6 @@ async fn start(
     }
 }
 
-/// The client-facing listeners.
 struct Listeners {
     http: Server,
     rdma: Option<RdmaServer>,
@@ -529,8 +530,8 @@ fn rdma_token_config(file: &GatewayFile) -> Result<TokenConfig> {
         .map(parse_ip)
         .transpose()
         .context("invalid rdma_address")?;
-    // Set `memory_bytes` even without an RDMA device, so that clients get the error that the device
-    // is missing instead of the error that the feature is disabled.
+    // Set `memory_bytes` even without an RDMA device. Clients are then told that the device is
+    // missing, not that the feature is disabled.
     let memory_bytes = file.rdma_token_memory.as_usize();
     let default_config = TokenConfig::default();
     let dc_key = file.rdma_dc_key.unwrap_or(default_config.dc_key);

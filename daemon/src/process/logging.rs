@@ -9,7 +9,8 @@ use anyhow::Result;
 use std::io::IsTerminal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Applies the file's logging options, and reloads them on each SIGHUP.
+/// Applies the logging options in `file`, and reloads them from the configuration file on each
+/// SIGHUP.
 pub(super) fn apply_and_reload_on_sighup<T: ProcessFile + LogOptions>(
     arguments: &ProcessArguments,
     file: &T,

@@ -22,11 +22,12 @@ use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
 use tenfour_metadata_client::dir::create_private;
 use tenfour_types::HostPort;
 
-/// File descriptors needed per metadata group. A group's store keeps up to 900 files open.
+/// File descriptors needed per metadata group (one Raft group and its store). A store keeps up to
+/// 900 files open.
 const DESCRIPTORS_PER_GROUP: usize = 950;
 
-/// Returns the number of file descriptors that a replica needs for its metadata groups: the initial
-/// groups, those created by splits, and one spare group for a future split.
+/// Returns the number of file descriptors that a replica needs. Counts the initial metadata groups,
+/// the groups created by splits, and one spare group for a future split.
 pub fn required_descriptors(file: &MetaFile) -> usize {
     let group_count = count_object_metadata_groups(&file.dir).max(usize::from(file.index_groups));
     (group_count + 1).min(usize::from(METADATA_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
@@ -113,9 +114,10 @@ pub fn bootstrap_markers(config_path: &Path, dir: &Path) -> [PathBuf; 2] {
     })
 }
 
-/// Returns whether `bootstrap` is set and no marker file records an earlier bootstrap. Checking the
-/// markers lets `bootstrap` stay set after the credentials file, which only the bootstrap needs,
-/// has been deleted.
+/// Returns whether `bootstrap` is set and no marker file records an earlier bootstrap.
+///
+/// Only the bootstrap reads the credentials file. The markers therefore let an operator delete that
+/// file afterwards and leave `bootstrap` set.
 pub(super) fn may_bootstrap(config_path: &Path, file: &MetaFile) -> bool {
     let markers = bootstrap_markers(config_path, &file.dir);
     file.bootstrap && !markers.iter().any(|marker| marker.exists())

@@ -131,8 +131,8 @@ pub struct ShutdownSignals {
 }
 
 impl ShutdownSignals {
-    /// Installs the handlers. From now on, SIGINT and SIGTERM no longer terminate the process
-    /// directly.
+    /// Installs the signal handlers. From now on, SIGINT and SIGTERM no longer terminate the
+    /// process directly. With `end_with_stdin`, closing standard input also requests a shutdown.
     pub fn listen(end_with_stdin: bool) -> Result<Self> {
         let (interrupt, terminate) = (
             signal(SignalKind::interrupt())?,

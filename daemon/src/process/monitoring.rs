@@ -42,7 +42,7 @@ impl MonitoringEndpoints {
         })
     }
 
-    /// Serves the metrics. Never returns.
+    /// Serves the metrics on all listeners, and logs the counters periodically.
     pub(super) async fn run(&self, gateway: &Gateway, snapshot_counters: &impl Fn() -> Counters) {
         let request_counters = &gateway.counters().requests;
         request_counters.set_bucket_limit(self.max_buckets);

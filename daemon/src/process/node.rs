@@ -40,14 +40,15 @@ const DESCRIPTORS_PER_DISK: usize = 150;
 /// File descriptors needed per `client_listen` address, which can have both a `tcp` and a `verbs`
 /// listener.
 const DESCRIPTORS_PER_CLIENT_ADDRESS: usize = 2 * CLIENT_CONNECTIONS_MAX;
-/// How often a node that is not serving checks whether it was marked out or returned to service.
+/// How often a node that is not serving checks whether it was marked out (taken out of the cluster)
+/// or returned to service.
 const OUT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that is still opening its disks after this long starts sending heartbeats. The delay
 /// ensures that a crash-looping node sends none, so that it is marked down.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
-/// Returns the number of file descriptors that a node needs for its disks, and for the clients of
-/// direct reads.
+/// Returns the number of file descriptors that a node needs for its disks, and for the clients that
+/// read from it directly.
 pub fn required_descriptors(file: &NodeFile) -> usize {
     file.disks.len() * DESCRIPTORS_PER_DISK
         + file.client_listen.len() * DESCRIPTORS_PER_CLIENT_ADDRESS
@@ -139,8 +140,8 @@ async fn run_node(
 enum StopReason {
     Shutdown,
     MarkedOut,
-    /// None of the node's disks is available. The caller must start the node again; `open_disks_and_register` then
-    /// waits for a disk if none has appeared.
+    /// None of the node's disks is available. The caller must start the node again. If still no
+    /// disk is present, `open_disks_and_register` then waits for one.
     NoDiskAvailable,
 }
 
@@ -187,8 +188,8 @@ struct RunningNode<'a> {
     missing_disk_timeout: Duration,
 }
 
-/// Opens the disks and registers the node. If no disk is present, waits until one appears or the
-/// node is marked out, and returns `None`.
+/// Opens the disks and registers the node. If no disk is present, returns `None`, but only after a
+/// disk has appeared or the node has been marked out.
 async fn open_disks_and_register<'a>(
     file: &'a NodeFile,
     metadata: &Metadata,
@@ -270,8 +271,8 @@ async fn open_disks_and_register<'a>(
     Ok(None)
 }
 
-/// Whether the error means that all disks are missing, and the node should wait for them to be
-/// mounted.
+/// Whether the node should wait for its disks to be mounted: `error` means that all disks are
+/// missing, and none has `replace_lost` set.
 fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
     error.is_missing() && !file.disks.iter().any(|section| section.replace_lost)
 }
@@ -307,8 +308,8 @@ struct BackgroundTasks {
     scrub: Scrub,
 }
 
-/// Checks that the node has opened its disks, and that repair has fetched the shards that were
-/// written to other nodes in its place while it was down.
+/// Checks that the node has opened its disks, and that repair has caught up. While the node was
+/// down, its shards were written to other nodes; repair must have fetched them back.
 fn check_caught_up(
     node: &Node,
     repair: &Repair,
@@ -354,7 +355,8 @@ fn is_out(map: &ClusterMap, node_id: NodeId) -> bool {
         .is_some_and(|node| node.state == NodeState::Out)
 }
 
-/// Waits until the node's state matches `expect_out`: marked out if true, not marked out if false.
+/// Waits until the node is marked out or, if `expect_out` is false, until it is no longer marked
+/// out.
 async fn wait_for_out_state(metadata: &Metadata, node_id: NodeId, expect_out: bool) {
     while is_out(&metadata.map(), node_id) != expect_out {
         sleep(OUT_STATE_POLL_INTERVAL.scaled()).await;
@@ -400,12 +402,13 @@ fn node_config(
     })
 }
 
-/// Returns the endpoints of the shard service.
+/// Returns the endpoints at which the node serves shards to gateways and other nodes.
 pub(super) fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
     parse_listen_option(file.fabric.parse()?, &file.listen, "listen", "gateways")
 }
 
-/// Returns the endpoints at which clients receive direct reads.
+/// Returns the endpoints at which the node accepts clients that read from it directly, bypassing
+/// the gateway.
 pub(super) fn client_listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
     if file.client_listen.is_empty() {
         return Ok(Vec::new());
@@ -418,7 +421,9 @@ pub(super) fn client_listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpo
     )
 }
 
-/// Returns `client_token_memory`. Fails if it is set and this host has no RDMA device.
+/// Returns the `client_token_memory` option: the memory for sending data to clients over RDMA's
+/// Dynamically Connected (DC) transport. Fails if the option is set and this host has no RDMA
+/// device.
 pub(super) fn client_dc_bytes(file: &NodeFile) -> Result<usize> {
     let bytes = file.client_token_memory.as_usize();
     if bytes > 0
@@ -430,8 +435,8 @@ pub(super) fn client_dc_bytes(file: &NodeFile) -> Result<usize> {
 }
 
 /// Expands `addresses`, the value of the configuration option `option_name`, into listen endpoints.
-/// Wildcard addresses are rejected, because the endpoints are advertised for others to connect to.
-/// `peer_description` names those others in the error message.
+/// Wildcard addresses are rejected, because the endpoints are advertised to peers.
+/// `peer_description` names these peers in the error message.
 fn parse_listen_option(
     fabric: Fabric,
     addresses: &[String],
@@ -455,9 +460,9 @@ fn parse_listen_option(
     Ok(endpoints)
 }
 
-/// Fails if `unknown_disk` is set: a disk that has served this cluster, but that the metadata
-/// service does not know. That means that the metadata was lost and an empty metadata service was
-/// bootstrapped in its place.
+/// Fails if `unknown_disk` is set. It identifies a disk that has served this cluster, but that the
+/// metadata service does not know. Such a disk shows that the metadata was lost, and that an empty
+/// metadata service was bootstrapped in its place.
 fn reject_reinitialized_metadata(unknown_disk: Option<DiskId>) -> Result<()> {
     let Some(disk_id) = unknown_disk else {
         return Ok(());
@@ -473,9 +478,9 @@ fn reject_reinitialized_metadata(unknown_disk: Option<DiskId>) -> Result<()> {
 /// Sends heartbeats until the node is marked out or must stop, and returns the reason. The node
 /// keeps serving shards while the metadata service is unreachable.
 ///
-/// The node adopts a new cluster map only at its next heartbeat, while gateways learn of it
-/// immediately. That gives gateways a head start: after a map change, the node rejects a gateway's
-/// requests as stale only if the gateway is more than one heartbeat interval behind.
+/// The node adopts a new cluster map only at its next heartbeat, while gateways learn of the map
+/// immediately. Because of this head start, the node rejects a gateway's requests as stale only if
+/// the gateway is more than one heartbeat interval behind.
 async fn heartbeat_loop(
     metadata: &Metadata,
     file: &NodeFile,
@@ -503,9 +508,9 @@ async fn heartbeat_loop(
             _ = ticks.tick() => {}
             Ok(()) = poisoned_disks.changed() => {}
             Ok(()) = open_disks.changed() => {
-                // If the query for unknown disks fails, carry on. No data is at risk, because
-                // garbage collection never trusts a metadata service that was bootstrapped after
-                // the disk came into use.
+                // If the query for unknown disks fails, carry on. No data is at risk: garbage
+                // collection on a disk never trusts a metadata service that was bootstrapped after
+                // that disk came into use.
                 reject_reinitialized_metadata(node.find_disk_unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
             error = node.wait_until_all_disks_failed() => match should_wait_for_disks(&error, file) {
@@ -598,9 +603,9 @@ async fn heartbeat_loop(
                     drop(metadata.refresh_map().await);
                 } else if response.epoch < map.epoch {
                     // The service's map is older than this node's. Either the responding replica
-                    // lags behind, or the metadata was lost and bootstrapped again; a disk that the
-                    // service does not know shows the latter. If that query fails, the next
-                    // heartbeat repeats it.
+                    // lags behind, or the metadata was lost and bootstrapped again. In the second
+                    // case, this node has a disk that the service does not know, so query for one.
+                    // If the query fails, the next heartbeat repeats it.
                     reject_reinitialized_metadata(
                         node.find_disk_unknown_to_metadata(metadata)
                             .await

@@ -1,8 +1,10 @@
 //! Registers a running node's endpoints and disks with the cluster.
 //!
-//! A new disk is registered only once it is open. If it were registered earlier and its directory
-//! were still empty at the next start, it would be considered lost. A node does not register while
-//! none of its disks is open, because registering marks the node as up.
+//! A new disk is registered only once it is open. Otherwise, a restart could find a registered disk
+//! with an empty directory, and would consider that disk lost.
+//!
+//! A node does not register while none of its disks is open, because registering marks the node as
+//! up.
 
 use super::disks::ConfiguredDisk;
 use super::waiting::retry_until_response;
@@ -76,8 +78,8 @@ impl Registration {
 }
 
 /// Returns the endpoints to advertise. Host names are kept, so that peers can find the node after
-/// its address changes. At older feature levels, which support only IP addresses, the names are
-/// resolved.
+/// its address changes. Feature levels below `HOST_NAMES_LEVEL` support only IP addresses, so at
+/// those levels the names are resolved.
 async fn advertised_endpoints(endpoints: &[Endpoint], feature_level: Level) -> Result<Vec<String>> {
     let mut endpoint_texts = Vec::new();
     for endpoint in endpoints {
@@ -95,8 +97,8 @@ async fn advertised_endpoints(endpoints: &[Endpoint], feature_level: Level) -> R
     Ok(endpoint_texts)
 }
 
-/// Resolves an endpoint to the addresses at which other machines can reach it. Fails if this
-/// machine resolves its own name only to a loopback address.
+/// Resolves an endpoint to the addresses at which other machines can reach it. Fails if the
+/// endpoint's host name resolves only to a loopback address on this machine.
 async fn resolve_to_ip_endpoints(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
     let resolved_endpoints = endpoint.resolved().await?;
     let (Endpoint::TcpHost(name) | Endpoint::VerbsHost(name)) = endpoint else {

@@ -1,6 +1,6 @@
 //! Tracks changes in the set of metadata replicas. Every process saves the replicas' current
-//! addresses to a local cache file. A replica that is configured with `replaces` also takes over
-//! the replaced replica's place as a Raft voter.
+//! addresses to a local cache file. If a replica's `replaces` option names a lost replica, the new
+//! replica also becomes a Raft voter in place of the lost one.
 
 use crate::config::{ClusterSection, save_known_replicas};
 use crate::connect::connect;
@@ -67,8 +67,8 @@ async fn save_addresses(config_path: &Path, cluster_id: &str, replicas: Vec<Host
     }
 }
 
-/// Makes this process's replica, at `address`, a voter in place of `old_replica_id`, retrying until
-/// that succeeds. Does nothing if the old replica is no longer a member of any group.
+/// Makes this process's replica, at `address`, a voter in place of `old_replica_id`. Retries until
+/// that succeeds. Does nothing if the old replica is no longer a member of any metadata group.
 pub(super) async fn replace_voter_with_retries(
     cluster: ClusterSection,
     address: HostPort,
@@ -101,8 +101,8 @@ async fn replace_voter(
     {
         bail!("metadata group {} has no leader", group.group);
     }
-    // If groups can be moved between replicas, the old replica may be only a learner in group 0,
-    // hosting just the groups that were moved to it. It must be replaced in that case too.
+    // If the cluster can move groups between replicas, the old replica may host some groups without
+    // being a voter in group 0, where it is a learner. It must be replaced in that case too.
     let can_move_groups = metadata.locations().await?.is_some();
     let has_old_replica = |group: &GroupStatus| {
         group.voters.contains(&old_replica_id)

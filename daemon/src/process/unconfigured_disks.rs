@@ -16,9 +16,9 @@ use tenfour_types::{DiskId, NodeId, Scaled};
 /// Returns the ids of the disks that the node's configuration accounts for: the configured ids, and
 /// the ids of other disks found in configured directories.
 ///
-/// A replacement disk's id is recorded only in its directory. An unreadable `replace_lost`
-/// directory could therefore hold any disk, so in that case all disks in the map count as
-/// configured.
+/// A replacement disk's id is recorded only in its directory. An unreadable directory with
+/// `replace_lost` could therefore hold any disk. If there is such a directory, all disks in the map
+/// count as configured.
 pub fn configured_disk_ids(
     disks: &[ConfiguredDisk<'_>],
     node: &Node,
@@ -59,7 +59,7 @@ impl UnconfiguredDisks {
     }
 
     /// Updates the set of unconfigured disks, and returns those whose timeout has expired. `map`
-    /// must include the node's current registration.
+    /// must be recent enough to include the node's latest registration.
     pub fn update_and_list_lost(
         &mut self,
         map: &ClusterMap,

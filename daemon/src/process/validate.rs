@@ -33,9 +33,8 @@ pub trait Validate {
     /// Checks the syntax and range of each option. Works on any machine.
     fn validate_options(&self) -> Result<()>;
     /// Checks the files, disks and addresses that the options refer to. Works only on the process's
-    /// own host. `path` is the configuration file.
+    /// own host.
     fn validate_host(&self, path: &Path) -> Result<()>;
-    /// Returns the TCP addresses that the process listens on.
     fn tcp_listeners(&self) -> Vec<HostPort>;
 }
 

@@ -15,12 +15,12 @@ use tenfour_rdma::ListenEndpoint;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Delay before entering backup-only mode, and between failed attempts to enter it. It gives
-/// metadata replicas that start together with the node time to come up.
+/// Delay before entering backup-only mode, and between failed attempts to enter it. Metadata
+/// replicas that start together with the node have this long to come up.
 const BACKUPS_ONLY_DELAY: Duration = Duration::from_secs(10);
 
 /// Waits for `connect_future`. If that takes longer than `BACKUPS_ONLY_DELAY`, serves the metadata
-/// backups until it completes.
+/// backups until the future completes.
 pub(super) async fn serve_backups_until<T>(
     node_file: &NodeFile,
     listen_endpoints: &[ListenEndpoint],
@@ -63,9 +63,9 @@ pub(super) async fn serve_backups_until<T>(
     }
 }
 
-/// Starts a backup-only node on the disks that are present. It trusts the disk id in each
-/// superblock, which is safe because no shards are written in this mode. Returns `None` if there
-/// are no disks, as on a new host.
+/// Starts a backup-only node on the disks that are present. The disk id in each superblock is
+/// trusted without consulting the metadata service, which is safe because this mode writes no
+/// shards. Returns `None` if there are no disks, as on a new host.
 async fn start_backup_only_node(
     node_config: &NodeFile,
     listen_endpoints: &[ListenEndpoint],

@@ -37,8 +37,8 @@ pub async fn read_per_gateway(sockets: &[PathBuf]) -> Vec<(String, Counters)> {
     read_all(sockets.to_vec()).await
 }
 
-/// Returns the request metrics of each gateway that responds. `sockets` holds the counters sockets,
-/// from which the request metrics sockets are derived.
+/// Returns the request metrics of each gateway that responds. `sockets` holds the paths of the
+/// gateways' counter sockets. Each gateway's request metrics socket is next to its counter socket.
 pub async fn read_request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> Vec<(String, T)> {
     read_all(
         sockets
@@ -49,7 +49,7 @@ pub async fn read_request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> V
     .await
 }
 
-/// Returns the path of a gateway's request metrics socket, next to its counters socket.
+/// Returns the path of a gateway's request metrics socket, next to its counter socket.
 pub fn request_metrics_socket_path(counters_socket: &Path) -> PathBuf {
     counters_socket.with_extension("figures")
 }
@@ -157,7 +157,6 @@ mod tests {
         );
     }
 
-    /// `STAGES` must match the gateway's stage names.
     #[test]
     fn stage_names_match_the_gateway() {
         let counters = tenfour_ops::counters::Counters::default();

@@ -27,8 +27,8 @@ pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
 }
 
 /// Returns the lines about encryption keys for `tenfour status`. The result is empty if the cluster
-/// has no keys and no gateway has a missing or wrong master key. `counters` are the gateways'
-/// summed counters.
+/// has no keys and no gateway has a missing or wrong master key. `counters` holds the counters
+/// summed over all gateways.
 pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     let keyring = Keyring::from_config(config);
     let (key_count, pending_deletion_count) = (
@@ -72,9 +72,9 @@ pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<Str
     lines
 }
 
-/// Describes the encryption keys restored from a backup: which master key wraps them and, if
-/// `available_master_keys` is given, whether that master key is among them. Returns `None` if there are no
-/// keys.
+/// Describes the encryption keys restored from a backup, and the master keys that wrap them. If
+/// `available_master_keys` is given, also reports whether a required master key is missing. Returns
+/// `None` if there are no encryption keys.
 pub fn describe_restored(
     config: &Config,
     available_master_keys: Option<&MasterKeys>,

@@ -1,4 +1,5 @@
-//! Client side of `tenfour doctor --peer`: probes the path and turns the results into findings.
+//! Client side of `tenfour doctor --peer`: probes the network path to another host, and turns the
+//! results into findings.
 
 use super::datagrams::{interface_mtu, outgoing_interface, probe_path_mtu};
 use super::server::now_micros;
@@ -96,7 +97,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
     Ok(findings)
 }
 
-/// Parses `host` or `host:port`. The port defaults to `PORT`.
+/// Parses `host` or `host:port`. The port defaults to `DEFAULT_PORT`.
 fn parse_address(text: &str) -> Result<HostPort> {
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(HostPort::Ip(SocketAddr::new(ip, DEFAULT_PORT)));
@@ -154,8 +155,8 @@ async fn check_latency_and_clock_skew(
     ])
 }
 
-/// Returns the finding for a clock skew. The measurement may be off by up to `min_round_trip`,
-/// which is therefore subtracted before comparing with the thresholds.
+/// Returns the finding for a clock skew. The measured skew may be off by up to `min_round_trip`, so
+/// that amount is subtracted before the skew is compared with the thresholds.
 fn skew_finding(skew: Duration, min_round_trip: Duration, peer_ip: IpAddr) -> Finding {
     let text = format!(
         "the two hosts' clocks differ by {:.1} ms",

@@ -36,8 +36,8 @@ pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Echoes datagrams from `peer_ip` that start with `token`. Never returns; if `socket` is `None`,
-/// it waits forever.
+/// Echoes datagrams from `peer_ip` that start with `token`, the session's random identifier. Never
+/// returns. Does nothing if `socket` is `None`.
 pub async fn echo_datagrams(
     socket: Option<&UdpSocket>,
     token: [u8; 16],
@@ -64,8 +64,8 @@ pub async fn echo_datagrams(
     }
 }
 
-/// Returns the size of the largest packet that is echoed, up to `max_bytes`, or `None` if even a
-/// small packet is not echoed.
+/// Returns the size of the largest IP packet that `destination` echoes, up to `max_bytes`. Returns
+/// `None` if even a packet of `PACKET_BYTES_MIN` is not echoed.
 pub async fn probe_path_mtu(
     source_ip: IpAddr,
     destination: SocketAddr,

@@ -1,6 +1,7 @@
-//! Server side (`tenfour doctor --serve`): echoes datagrams and reports its time. During a session
-//! it also listens on the ports configured for this host's tenfour processes, so that firewall
-//! problems can be found before those processes are started.
+//! Server side of the network path check (`tenfour doctor --serve`). Echoes the client's datagrams,
+//! and reports this host's clock. During a session, it also listens on the ports configured for
+//! this host's tenfour processes. Firewall problems can thus be found before those processes are
+//! started.
 
 use super::datagrams::{bind_no_fragment, echo_datagrams, interface_mtu, outgoing_interface};
 use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};

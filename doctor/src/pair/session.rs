@@ -14,8 +14,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Identifies this protocol in the handshake. The cluster key alone cannot, because every process
-/// of the cluster uses it.
+/// Identifies this protocol in the handshake. Knowing the cluster key does not prove that the peer
+/// is `tenfour doctor`, because every process of the cluster has that key.
 const PROTOCOL_HELLO: &[u8] = b"doctor 1";
 /// Matches the handshake timeout of all other cluster connections.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,12 +29,12 @@ pub struct PeerInfo {
     pub token: [u8; 16],
     /// MTU of the server's interface.
     pub mtu: Option<usize>,
-    /// Whether the server also echoes datagrams sent to the RoCE port. It cannot if the host has an
-    /// RDMA device, which intercepts those datagrams.
+    /// Whether the server also echoes datagrams sent to the RoCE port. False if the host has an
+    /// RDMA device, because the device intercepts those datagrams.
     #[serde(rename = "returns_roce")]
     pub echoes_roce: bool,
-    /// TCP listen addresses configured for the tenfour processes on the server's host. Each has a
-    /// listener for the duration of the session.
+    /// TCP listen addresses configured for the tenfour processes on the server's host. Some process
+    /// listens on each of them for the duration of the session.
     #[serde(rename = "offers")]
     pub test_ports: Vec<TestPort>,
 }
@@ -51,7 +51,6 @@ pub struct TestPort {
 #[derive(Serialize, Deserialize, Debug)]
 pub struct TimeRequest;
 
-/// This end's role in the handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Side {
     Client,

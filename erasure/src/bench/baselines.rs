@@ -1,5 +1,6 @@
-//! Benchmark baselines: `reed-solomon-erasure`, ISA-L, and a loop that measures memory bandwidth
-//! alone.
+//! Baselines for the Reed-Solomon benchmark: `reed-solomon-erasure`, ISA-L, and a loop that
+//! measures only memory bandwidth. A *candidate* is any implementation that the benchmark times,
+//! including these baselines.
 
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
@@ -18,8 +19,8 @@ pub(super) const ISA_L_NAME: &str = "isa-l";
 pub(super) const ISA_L_AVX2_NAME: &str = "isa-l-avx2";
 pub(super) const MEMORY_BANDWIDTH_NAME: &str = "bound";
 
-/// Returns all baselines, starting with `reed-solomon-erasure`. The memory bandwidth baselines all
-/// share one name, so that their results are merged and only the fastest is reported.
+/// Returns all baselines, starting with `reed-solomon-erasure`. The memory bandwidth baselines
+/// share one name, so the benchmark merges their results and reports only the fastest.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
     let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference_candidate()?)];
     if let Some(path) = &options.isa_l {

@@ -1,6 +1,8 @@
-//! Benchmark candidates built from this crate's code: the codec with each SIMD kernel,
-//! reconstruction by a plain matrix product with the fastest kernel, and an encoder that computes
-//! CRC-32C instead of CRC-64/NVME.
+//! Benchmark candidates (implementations to time) that are built from this crate's code:
+//!
+//! - the codec, once with each SIMD kernel
+//! - reconstruction by a plain matrix product, with the fastest kernel
+//! - an encoder that computes CRC-32C instead of CRC-64/NVME
 
 use std::sync::Arc;
 
@@ -28,7 +30,7 @@ pub(super) trait Candidate {
     fn run(&mut self, operation: Operation, shards: &mut Shards<'_>);
 }
 
-/// Returns the candidates that run on this machine, fastest first.
+/// Returns this crate's candidates that run on this machine, starting with the fastest codec.
 pub(super) fn builtin_candidates() -> Vec<Box<dyn Candidate>> {
     let mut candidates: Vec<Box<dyn Candidate>> = Vec::new();
     for kernel in kernel::all() {
@@ -53,8 +55,7 @@ pub(super) fn split<'a>(
     ([d0, d1, d2, d3, d4, d5, d6, d7, d8, d9], [p0, p1, p2, p3])
 }
 
-/// Splits a stripe into the ten shards that a reconstruction reads (`sources`) and the shards that
-/// it writes.
+/// Splits a stripe into the ten shards that a reconstruction reads and the shards that it writes.
 pub(super) fn sources_and_outputs<'a>(
     shards: &'a mut Shards<'_>,
     sources: &[usize; DATA_SHARDS],
@@ -96,9 +97,9 @@ impl CodecCandidate {
         }
     }
 
-    /// Encodes and computes the block CRCs, and returns whether that succeeded. Block CRCs are
-    /// limited to shards of `SHARD_BYTES_MAX` bytes, so longer shards are encoded as several
-    /// stripes.
+    /// Computes the parity and the block CRCs, and returns whether that succeeded. The codec
+    /// computes block CRCs only for shards of up to `SHARD_BYTES_MAX` bytes, so longer shards are
+    /// encoded as several stripes.
     fn encode_with_checksums(&mut self, shards: &mut Shards<'_>) -> bool {
         let (data, mut parity) = split(shards);
         (0..data[0].len()).step_by(SHARD_BYTES_MAX).all(|start| {
@@ -154,7 +155,8 @@ impl Candidate for CodecCandidate {
 }
 
 /// Reconstructs four shards with a plain matrix product, which takes 40 GF(2^8) multiplications per
-/// byte position. This is the baseline for the codec's syndrome decoding, which takes 26.
+/// byte position. It is the baseline for the codec's syndrome decoding, which takes 26
+/// multiplications.
 struct MatrixProductCandidate {
     name: String,
     kernel: Box<dyn Kernel>,

@@ -1,12 +1,15 @@
-//! Benchmarks the encoders against each other and against memory bandwidth, for
+//! Benchmarks the Reed-Solomon encoders against each other and against memory bandwidth, for
 //! `tenfour bench encode` and `cargo bench -p tenfour-erasure`.
 //!
-//! All candidates run in one process on the same buffers, and take turns in every round. A reported
-//! ratio is the median of the per-round ratios. Ratios are therefore reliable even on a busy
-//! machine. Absolute rates are reliable only on an idle machine.
+//! All candidates (the implementations being compared) run in one process on the same buffers. The
+//! benchmark runs several rounds, and each round times every candidate once. The reported ratio
+//! between two candidates is the median of their per-round ratios. Ratios are therefore reliable
+//! even on a busy machine. Absolute rates are reliable only on an idle machine.
 //!
-//! Printing and file output are left to the caller. Invariant: every candidate's output is verified
-//! against `reed-solomon-erasure` before the candidate is timed.
+//! The caller prints or saves the results.
+//!
+//! Invariant: every candidate's output is verified against `reed-solomon-erasure` before the
+//! candidate is timed.
 
 mod baselines;
 mod candidate;
@@ -30,9 +33,9 @@ pub struct Options {
     pub shard_bytes: Vec<usize>,
     /// Path of the ISA-L library, to include it in the comparison.
     pub isa_l: Option<PathBuf>,
-    /// Number of rounds. The median is reported.
+    /// Number of times that each measurement is repeated. The median is reported.
     pub rounds: usize,
-    /// Minimum CPU time for which a candidate runs one operation in one round.
+    /// Minimum CPU time of one measurement, in which one candidate repeats one operation.
     pub slice: Duration,
 }
 
@@ -90,7 +93,7 @@ impl Operation {
     }
 }
 
-/// Whether a stripe is in cache when it is processed.
+/// Whether a stripe is in the CPU cache when it is processed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Residency {
     /// The same stripe is processed repeatedly, so as much of it as fits stays in cache.

@@ -1,4 +1,5 @@
-//! Benchmark results, as rows and as text tables.
+//! Results of the Reed-Solomon benchmark, and their formatting as text tables. A *candidate* is one
+//! of the implementations being compared.
 
 use std::fmt;
 
@@ -11,7 +12,7 @@ use crate::bench::{Operation, Residency};
 pub struct Report {
     /// Description of the machine.
     pub machine: String,
-    /// Results ordered by operation, then by shard size and residency.
+    /// Results ordered by operation, then by shard size and cache state.
     pub rows: Vec<Row>,
     /// Performance goals, and the ratios achieved.
     pub(super) goal_results: Vec<GoalResult>,
@@ -20,13 +21,14 @@ pub struct Report {
 /// The result for one candidate implementation, operation, shard size and cache state.
 #[derive(Debug, Clone)]
 pub struct Row {
-    /// Name of the candidate implementation. The names of this crate's own start with `tenfour-`.
+    /// Name of the candidate implementation. This crate's implementations have names that start
+    /// with `tenfour-`.
     pub kernel: String,
     /// The operation measured.
     pub operation: Operation,
     /// Shard payload size.
     pub shard_bytes: usize,
-    /// Whether the stripe was in cache.
+    /// Cache state: whether the stripe was in the CPU cache.
     pub residency: Residency,
     /// Median throughput in GB/s, counting only data bytes (ten times the shard size).
     pub gb_per_s: f64,
@@ -63,7 +65,7 @@ impl Row {
 }
 
 /// A performance goal, and the throughput ratio measured for it. A goal is evaluated only if the
-/// processor can run its kernel.
+/// processor can run both of the candidates that it compares.
 #[derive(Debug, Clone)]
 pub(super) struct GoalResult {
     goal: &'static Goal,
@@ -171,8 +173,9 @@ impl fmt::Display for Report {
     }
 }
 
-/// Writes the table for one operation. It has a row per candidate and a column per shard size and
-/// cache state, followed by rows with the first candidate's ratios to the baselines.
+/// Writes the table for one operation. The table has one line per candidate, and one column per
+/// combination of shard size and cache state. The last lines give the ratios of the first candidate
+/// to the baselines.
 fn write_table(
     formatter: &mut fmt::Formatter<'_>,
     operation: Operation,

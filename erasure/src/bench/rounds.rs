@@ -1,4 +1,5 @@
-//! Runs the benchmark in rounds, in which the candidates take turns.
+//! Runs the Reed-Solomon benchmark in rounds. Each round times every candidate (an implementation
+//! being compared) once per operation.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::bench::{BenchError, Operation, Options, Residency};
 
 /// Largest shard size for which a stripe fits in the benchmark's memory region.
 const BENCH_SHARD_BYTES_MAX: usize = 16 << 20;
-/// Bytes encoded between clock reads. The clock is read rarely, because reading it takes as long as
+/// Bytes encoded between clock reads. The clock is read rarely, because one read takes as long as
 /// encoding 20 kB.
 const BYTES_PER_CLOCK_READ: usize = 4 << 20;
 
@@ -157,8 +158,8 @@ fn run_rounds(
     }
 }
 
-/// Merges the memory bandwidth baselines into one entry per operation, keeping the highest rate of
-/// each round.
+/// Merges the results of the memory bandwidth baselines into one series per operation. Keeps the
+/// highest rate of each round.
 fn merge_bandwidth_entries(entries: Vec<Entry>) -> Vec<Entry> {
     let mut merged_entries: Vec<Entry> = Vec::new();
     for entry in entries {

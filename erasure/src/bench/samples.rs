@@ -1,8 +1,9 @@
-//! Throughput samples, and the ratios between candidates that were measured in the same rounds.
+//! Throughput samples of the Reed-Solomon benchmark, and the ratios between candidates (the
+//! implementations being compared). Each round of the benchmark measures every candidate once.
 
 use crate::bench::Operation;
 
-/// Throughput of one candidate for one operation, in GB/s of data, with one value per round.
+/// Throughput of one candidate for one operation, with one value per round, in GB/s of data shards.
 pub(super) struct Entry {
     pub(super) kernel: String,
     pub(super) operation: Operation,
@@ -15,8 +16,9 @@ pub(super) struct Samples {
 }
 
 impl Samples {
-    /// Returns the median over all rounds of `subject`'s rate divided by `baseline`'s rate. Returns
-    /// `None` unless both were measured.
+    /// Divides `subject`'s rate by `baseline`'s rate in each round, and returns the median of those
+    /// ratios. Each argument is a candidate name and an operation. Returns `None` unless both were
+    /// measured.
     pub(super) fn ratio(
         &self,
         subject: (&str, Operation),

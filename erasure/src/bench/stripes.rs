@@ -10,7 +10,7 @@ use crate::kernel::baselines::Pages;
 /// Size of the benchmark's memory. It is larger than any last-level cache that a single core can
 /// use.
 const REGION_BYTES: usize = 256 << 20;
-/// Space for a header before each payload.
+/// Space for a shard header before each shard's payload.
 const HEADROOM_BYTES: usize = 1024;
 /// Extra distance between adjacent shards, beyond a multiple of 4 KiB. Without it, the 14 shards
 /// would map to the same L1 cache sets and evict each other.
@@ -27,7 +27,8 @@ impl Region {
         Pages::new(REGION_BYTES).map(Self)
     }
 
-    /// Returns as many stripes as fit (at least one), each filled with different data.
+    /// Lays out as many stripes as fit (at least one), and fills their data shards with different
+    /// pseudorandom data.
     pub(super) fn stripes(&mut self, shard_bytes: usize) -> Vec<Shards<'_>> {
         let stride_bytes =
             (HEADROOM_BYTES + shard_bytes).next_multiple_of(RECORD_ALIGN_BYTES) + STAGGER_BYTES;

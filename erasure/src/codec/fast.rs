@@ -1,5 +1,6 @@
-//! The codec built on this crate's kernels. It validates arguments, splits the work into
-//! cache-sized blocks, chooses the algorithm, and chooses between regular and non-temporal stores.
+//! The Reed-Solomon codec that is built on this crate's SIMD kernels. It validates arguments,
+//! splits shards into cache-sized blocks, chooses the reconstruction algorithm, and chooses between
+//! regular and non-temporal stores.
 //!
 //! Invariants: a kernel receives only slices of equal length, and that length is a positive
 //! multiple of `SHARD_ALIGN_BYTES`. Non-temporal stores are fenced before a call returns.

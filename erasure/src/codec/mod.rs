@@ -1,7 +1,8 @@
-//! The [`Codec`] trait for the 10+4 code, its errors, and the selection of an implementation.
+//! The [`Codec`] trait for the 10+4 Reed-Solomon code, its errors, and the selection of an
+//! implementation.
 //!
-//! The kernel is chosen once, when the codec is created. The choice depends on the processor's
-//! feature flags, not on a measurement.
+//! A codec's SIMD kernel is chosen once, when the codec is created. The choice depends on the
+//! processor's feature flags, not on a measurement.
 //!
 //! Invariant: all codecs produce identical output, and validate their arguments before writing any
 //! output. The only error that can occur after output has been written is corrupt input
@@ -32,7 +33,7 @@ pub trait Codec: Send + Sync + Debug {
     fn name(&self) -> &'static str;
 
     /// Whether callers should pass a whole stripe to each `encode` call instead of splitting it
-    /// into chunks. True for codecs with a high cost per call, such as a GPU.
+    /// into chunks. True for codecs with a high cost per call, such as one that runs on a GPU.
     fn takes_whole_stripes(&self) -> bool {
         false
     }
@@ -49,8 +50,8 @@ pub trait Codec: Send + Sync + Debug {
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError>;
 
-    /// Reconstructs each shard listed in `rebuild` into its buffer. `present` must hold at least 10
-    /// of the 14 shards.
+    /// Reconstructs missing shards. Each entry of `rebuild` is a shard index and the buffer that
+    /// receives that shard. `present` must hold at least 10 of the 14 shards.
     ///
     /// Missing shards that are not requested are not computed. All slices must have the same
     /// length, as in [`encode`](Codec::encode).

@@ -1,11 +1,12 @@
-//! The AArch64 kernel: nibble table lookups with `tbl`, 16 bytes at a time.
+//! The Reed-Solomon kernel for AArch64. It multiplies 16 bytes at a time in GF(2^8), by looking up
+//! each nibble in a table with `tbl`.
 //!
 //! The `./check` script tests this kernel under emulation. Its speed has not been measured on real
 //! hardware.
 //!
-//! Checksums are computed in a second pass, while the data is still in cache. Fusing the two passes
-//! would not help: the fused loop would have no wider carry-less multiplication than the separate
-//! pass has. LLVM's scheduling model of Neoverse V2 also predicts no gain.
+//! Checksums are computed in a second pass, while the data is still in cache. Computing them in the
+//! encode loop would not help, because that loop could use no wider carry-less multiplication than
+//! the second pass does. LLVM's scheduling model of Neoverse V2 also predicts no gain.
 //!
 //! The kernel uses no non-temporal stores, because the architecture's non-temporal pair store is
 //! only a hint and has no intrinsic.
@@ -72,7 +73,7 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn stream(self, destination: *mut u8) {
-        // SAFETY: the contract of `stream` includes that of `store`.
+        // SAFETY: the caller meets the requirements of `stream`, which include those of `store`.
         unsafe { self.store(destination) };
     }
 

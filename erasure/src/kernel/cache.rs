@@ -1,4 +1,5 @@
-//! Detection of a core's private cache size, and prefetch helpers.
+//! Detects the size of a core's private (L2) cache, and provides prefetch helpers for the
+//! Reed-Solomon kernels.
 //!
 //! Detection never fails: if the processor or hypervisor reports nothing usable, a default applies.
 //! The defaults also apply under Miri, which has no `cpuid`.
@@ -18,13 +19,13 @@ pub(crate) fn private_cache_bytes() -> usize {
     *L2_BYTES.get_or_init(|| detect_l2_bytes().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
 }
 
-/// Whether this CPU is fastest with far prefetching. In that mode, input that comes from main
-/// memory is prefetched line by line, `FAR_PREFETCH_DISTANCE_BYTES` ahead. Input that is already in
-/// cache is not prefetched.
+/// Whether the kernels should use `prefetch_far_ahead` on this CPU. That function prefetches every
+/// cache line, `FAR_PREFETCH_DISTANCE_BYTES` ahead, but only if the input is expected to come from
+/// main memory.
 ///
-/// On Intel, far prefetching reduces the run time by 10% for input from main memory, while
-/// prefetching cached input increases it by a third. On Zen 4, far prefetching increases the run
-/// time by up to 50%.
+/// On Intel, this reduces the run time by 10% for input from main memory. Prefetching input that is
+/// already in cache would increase the run time by a third. On Zen 4, far prefetching increases the
+/// run time by up to 50%.
 pub(super) fn benefits_from_far_prefetch() -> bool {
     static IS_INTEL: OnceLock<bool> = OnceLock::new();
     *IS_INTEL.get_or_init(is_intel)
@@ -53,13 +54,14 @@ const NEAR_PREFETCH_DISTANCE_BYTES: usize = 256;
 /// How far ahead `prefetch_far_ahead` prefetches. It fetches every cache line individually.
 const FAR_PREFETCH_DISTANCE_BYTES: usize = 1536;
 
-/// Prefetches the input shards (`shards`) a short distance ahead of `offset`. With checksums, the
-/// encode loop has so many instructions that out-of-order execution does not issue the loads early
-/// enough.
+/// Prefetches the input shards a short distance ahead of `offset`. The encode loop needs this when
+/// it also computes checksums: it then has so many instructions that out-of-order execution does
+/// not issue the loads early enough.
 ///
 /// One prefetch instruction fetches a pair of cache lines. Even-numbered shards are prefetched when
-/// `offset` is at the first line of a pair, and odd-numbered shards at the second line. Issuing
-/// more prefetches, issuing them all in one iteration, or issuing them before the loads is slower.
+/// `offset` is at the first line of a pair, and odd-numbered shards when it is at the second line.
+/// These alternatives are slower: more prefetches, all prefetches in one iteration, and prefetches
+/// before the loads.
 #[inline(always)]
 pub(super) fn prefetch_near_ahead(shards: &[*const u8; DATA_SHARDS], offset: usize) {
     if offset.is_multiple_of(2 * SHARD_ALIGN_BYTES) {
@@ -72,9 +74,9 @@ pub(super) fn prefetch_near_ahead(shards: &[*const u8; DATA_SHARDS], offset: usi
     }
 }
 
-/// Prefetches one cache line of every input shard, far ahead of `offset`. Does nothing unless
-/// non-temporal stores are used (`STREAM`), because only then is the input expected to come from
-/// main memory.
+/// Prefetches one cache line of every input shard, far ahead of `offset`. Does nothing unless the
+/// calling loop uses non-temporal stores (`STREAM`). Those stores are chosen for stripes that
+/// exceed the cache, so only then is the input expected to come from main memory.
 #[inline(always)]
 pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
     shards: &[*const u8; DATA_SHARDS],

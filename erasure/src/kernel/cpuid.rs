@@ -2,7 +2,7 @@
 
 use std::arch::x86_64::{__cpuid, __cpuid_count, _MM_HINT_T0, _mm_prefetch};
 
-/// Intel's cache parameters leaf, and AMD's equivalent with the same format.
+/// The `cpuid` leaves that describe the caches: Intel's, then AMD's. Both have the same format.
 const CACHE_PARAMETER_LEAVES: [u32; 2] = [4, 0x8000_001d];
 /// Upper bound on the number of cache descriptors of any processor.
 const CACHE_DESCRIPTORS_MAX: u32 = 8;

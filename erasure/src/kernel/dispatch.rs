@@ -1,6 +1,7 @@
-//! Connects the safe kernel interface to the generic loops. Each call validates the slices, then
-//! runs the instance of the loop that matches the instruction set, the number of outputs, and the
-//! kind of stores (regular or non-temporal).
+//! Implements the safe `Kernel` trait on top of the unsafe Reed-Solomon loops in `generic`. Each
+//! method validates its slices, and then selects a compiled instance of a loop. The instance
+//! depends on the instruction set, the number of outputs, and the kind of stores (regular or
+//! non-temporal).
 
 use tenfour_types::limits::{PARITY_SHARDS, SHARD_ALIGN_BYTES};
 
@@ -216,8 +217,8 @@ macro_rules! kernel {
     };
 }
 
-/// Defines the `encode` and `product` loops, which can also compute checksums, for a vector type
-/// and a checksum type.
+/// Defines the `encode` and `product` loops for a vector type and a checksum type. Only these two
+/// loops can also compute checksums.
 macro_rules! loops {
     ($vector:ty, $checksum:ty $(, #[$enable:meta])?) => {
         $crate::kernel::dispatch::encode_loop!($vector, $checksum $(, #[$enable])?);
@@ -250,12 +251,12 @@ macro_rules! encode_loop {
     };
 }
 
-/// Calls the const-generic instance of a function that matches the run-time row count (one to four
-/// outputs) and `$stream`.
+/// Calls the const-generic instance of a function that matches two run-time values: `$rows`, the
+/// number of outputs (one to four), and `$stream`, which selects non-temporal stores.
 ///
-/// The form that takes `$columns` also selects the instance's column count. That count equals the
-/// row count if there are two or three rows and `$columns` does not exceed the row count. Otherwise
-/// it is four.
+/// The form that takes `$columns` also selects the number of matrix columns that the instance
+/// processes. With two or three rows, that number equals `$rows` if `$columns <= $rows`. In all
+/// other cases it is four.
 macro_rules! dispatch_by_row_count {
     ($rows:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
         match ($rows, $stream) {

@@ -1,12 +1,13 @@
-//! The kernel loops, generic over [`Vector`] and [`Checksum`], and inlined into one function per
-//! instruction set.
+//! The inner loops of Reed-Solomon encoding and reconstruction. They are generic over [`Vector`]
+//! and [`Checksum`], and are inlined into one function per instruction set.
 //!
 //! Each iteration loads one vector from each shard in order, which is the best pattern for the
 //! hardware prefetcher.
 //!
 //! Avoid closures here: a closure would be compiled without the target features of the function
-//! that it is inlined into. The loops do not fence non-temporal stores; the caller must finish with
-//! [`Vector::fence`].
+//! that it is inlined into.
+//!
+//! The loops do not fence non-temporal stores; the caller must finish with [`Vector::fence`].
 
 use std::ops::Range;
 
@@ -51,13 +52,17 @@ impl<V: Vector> ParityConstants<V> {
 }
 
 /// Computes four parity vectors from one vector of each data shard, in ten multiplications instead
-/// of forty.
+/// of the forty of a matrix product.
 ///
-/// The Reed-Solomon code's evaluation points 0 to 13 lie in {0..15}, which is a subspace over
-/// GF(2). The computation therefore splits over pairs of adjacent shards, as in an additive FFT
-/// (Gao and Mateer, "Additive Fast Fourier Transforms over Finite Fields", 2010). This shortcut
-/// works only for this crate's parity matrix. A test checks that it matches the matrix product for
-/// each of the 80 input bits (8 bits in each of 10 shards).
+/// The 14 shards are the values of one polynomial at the points 0 to 13. Those points lie in
+/// {0..15}, which is a subspace over GF(2). The computation can therefore work on pairs of adjacent
+/// shards, as in an additive FFT (Gao and Mateer, "Additive Fast Fourier Transforms over Finite
+/// Fields", 2010). For pair `k`, `a<k>` is the sum of its two shards, and `b<k>` is its second
+/// shard plus `2k · a<k>`. Both are extrapolated from the data pairs (0 to 4) to the parity pairs
+/// (5 and 6).
+///
+/// This shortcut works only for this crate's parity matrix. A test checks that it matches the
+/// matrix product for each of the 80 input bits (8 bits in each of 10 shards).
 ///
 /// # Safety
 /// The CPU must support the instruction set.
@@ -224,8 +229,11 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
     }
 }
 
+/// Reconstructs shards by syndrome decoding. A syndrome is the difference between a parity shard as
+/// recomputed from `data` and the same shard as stored.
+///
 /// Computes `outputs[n] = stored_parity[n] + Σ syndrome_matrix[n][q] · (parity(data)[q] +
-/// stored_parity[q])` for the first `ROWS` rows and the first `COLUMNS` parities.
+/// stored_parity[q])` for `n < ROWS`, summing over `q < COLUMNS`.
 ///
 /// # Safety
 /// As for [`encode`], applied to `data`, the first `COLUMNS` of `stored_parity`, the first `ROWS`
@@ -282,9 +290,12 @@ pub(super) unsafe fn syndrome<
 }
 
 /// Reconstructs four lost shards that belong to four different shard pairs (0 and 1, 2 and 3, and
-/// so on). Each `outputs[n]` is computed as the surviving shard of its pair, `sources[6 + n]`, plus
-/// the correction `Σ rows[n][t] · terms[t]`. [`PartnerPlan`](crate::plan::PartnerPlan) describes
-/// the terms. The loop loads each source once, and takes 22 multiplications.
+/// so on). Each `outputs[n]` is the surviving shard of its pair, `sources[6 + n]`, plus the
+/// correction `Σ rows[n][t] · terms[t]`. [`PartnerPlan`](crate::plan::PartnerPlan) describes the
+/// terms and the other arguments. The loop loads each source once, and takes 22 multiplications.
+///
+/// In the loop, `a`, `b` and `c` are the second shards of the three intact pairs. `w`, `x`, `y` and
+/// `z` are the surviving shards of the other four pairs.
 ///
 /// # Safety
 /// As for [`encode`], applied to `sources`, `outputs` and the range from 0 to `bytes`.
@@ -348,7 +359,8 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
     }
 }
 
-/// Updates the parity for a changed data shard: `parity[q] += column[q] · (old_data + new_data)`.
+/// Updates the parity for a changed data shard: `parity[q] += parity_coefficients[q] · (old_data +
+/// new_data)`.
 ///
 /// # Safety
 /// As for [`encode`], applied to `old_data`, `new_data`, `parity` and the range from 0 to `bytes`.

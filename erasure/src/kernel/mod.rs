@@ -33,8 +33,8 @@ use crate::plan::PartnerPlan;
 
 pub(crate) use cache::private_cache_bytes;
 
-/// Erasure coding arithmetic for one instruction set. All slices in a call must have the same
-/// length, a multiple of 64, and there must be one to four outputs. Otherwise the call panics.
+/// Erasure coding arithmetic for one instruction set. A call panics unless all its slices have the
+/// same length, a multiple of 64, and it has one to four outputs.
 ///
 /// With `non_temporal`, stores bypass the cache, provided that the outputs are aligned to the
 /// vector size. Call [`fence`](Kernel::fence) before another thread or a device reads such output.
@@ -85,8 +85,11 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         product_then_checksum(self, sources, rows, outputs, block_range)
     }
 
-    /// Reconstructs shards by syndrome decoding: `outputs[n] = stored_parity[n] + Σ
-    /// syndrome_matrix[n][q] · (parity(data)[q] + stored_parity[q])`.
+    /// Reconstructs shards by syndrome decoding. A syndrome is the difference between a parity
+    /// shard as recomputed from `data` and the same shard as stored.
+    ///
+    /// Computes `outputs[n] = stored_parity[n] + Σ syndrome_matrix[n][q] · (parity(data)[q] +
+    /// stored_parity[q])`.
     fn syndrome(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -96,7 +99,8 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// Reconstructs four lost shards, each from the surviving shard of its pair (see
+    /// Reconstructs four lost shards that belong to four different shard pairs (0 and 1, 2 and 3,
+    /// and so on). Each lost shard is the surviving shard of its pair plus a correction (see
     /// [`PartnerPlan`]). Sources and outputs are in the order given by `plan`.
     fn correct(
         &self,

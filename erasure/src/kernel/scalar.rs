@@ -1,8 +1,9 @@
-//! The portable kernel, which processes eight bytes per 64-bit word without special instructions.
+//! The portable Reed-Solomon kernel. It processes eight bytes per 64-bit word, without special
+//! instructions.
 //!
-//! Multiplication by a constant uses shift-and-add: the operand is doubled repeatedly, and added to
-//! the product for each set bit of the constant. The encoder's constants are known at compile time,
-//! so the compiler removes the terms for their zero bits.
+//! Multiplication by a constant in GF(2^8) uses shift-and-add: the operand is doubled repeatedly,
+//! and added to the product for each set bit of the constant. The encoder's constants are known at
+//! compile time, so the compiler removes the additions for their zero bits.
 
 use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
@@ -97,7 +98,8 @@ impl Vector for Words {
 
     #[inline(always)]
     unsafe fn stream(self, destination: *mut u8) {
-        // SAFETY: the contract of `stream` includes that of `store`.
+        // SAFETY: the caller meets the requirements of a non-temporal store, which include those of
+        // `store`.
         unsafe { self.store(destination) };
     }
 

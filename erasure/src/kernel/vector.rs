@@ -1,5 +1,5 @@
-//! The traits that the generic loops are written against: a vector of GF(2^8) elements, and a
-//! checksum that is computed in the same pass as the parity.
+//! The traits that the generic Reed-Solomon loops use: a vector of GF(2^8) elements, and a checksum
+//! that is computed in the same pass as the parity.
 //!
 //! All functions are unsafe because they require the CPU to support the implementation's
 //! instruction set. Some also dereference raw pointers.
@@ -44,20 +44,22 @@ pub(in crate::kernel) trait Vector: Copy {
     unsafe fn fence();
 }
 
-/// A checksum of one shard. Each vector is folded into the checksum while that vector is in a
-/// register.
+/// An algorithm that computes the checksum of one shard. The loop feeds (folds) each vector of the
+/// shard into the checksum while that vector is in a register.
 pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     /// The running state.
     type State: Copy;
-    /// Whether the loop needs software prefetching. A checksum adds so many instructions that
-    /// out-of-order execution does not issue the loads early enough.
+    /// Whether a loop that computes this checksum needs software prefetching. A checksum adds so
+    /// many instructions that out-of-order execution does not issue the loads early enough.
     const NEEDS_PREFETCH: bool = true;
 
-    /// Prepares the folding constants.
+    /// Prepares the constants that `fold` needs.
+    ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn new() -> Self;
-    /// Returns the initial state.
+    /// Returns the state before any vector has been folded.
+    ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn start(self) -> Self::State;

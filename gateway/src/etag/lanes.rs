@@ -50,7 +50,7 @@ struct PoolState<P> {
 
 struct StreamTable<P> {
     streams: HashMap<u64, StreamState<P>>,
-    /// Streams that are not being hashed and whose next run is queued, as `(not_awaited,
+    /// Streams whose next run is queued and that no thread is hashing, as `(not_awaited,
     /// stream_id)`. `false` sorts first, so streams with a waiting caller come first.
     ready_streams: BTreeSet<(bool, u64)>,
     /// Number of streams that are being hashed.
@@ -423,9 +423,9 @@ impl<P: AsRef<[u8]>> PoolState<P> {
             .fetch_add(bytes_per_stream as u64, Ordering::Relaxed);
     }
 
-    /// Advances all streams by the same number of whole blocks, as many as their current chunks
-    /// allow. A chunk with less than a block left is hashed to its end. Returns the step size per
-    /// stream and the total hashed over all streams, both in bytes.
+    /// Advances all streams by the same number of 64-byte MD5 blocks, as many as their current
+    /// chunks allow. A chunk with less than a block left is hashed to its end. Returns the step
+    /// size per stream and the total hashed over all streams, both in bytes.
     fn hash_step(
         &self,
         active_streams: &mut [ActiveStream<P>],

@@ -26,8 +26,9 @@ use tenfour_rdma::Frozen;
 use tenfour_types::ETag;
 use tenfour_types::limits::DATA_SHARDS;
 
-/// BLAKE3 key-derivation context for fast ETags. The ETag is the first 16 bytes of the hash of the
-/// object's size and the CRC-64/NVME of each data shard block, in data order.
+/// BLAKE3 key-derivation context for fast ETags. The hash input is the object's size, followed by
+/// the CRC-64/NVME of each block of each data shard, in data order. The ETag is the first 16 bytes
+/// of the hash.
 const FAST_ETAG_CONTEXT: &str = "tenfour etag of block checksums v1";
 
 /// How ETags are computed.
@@ -179,8 +180,8 @@ impl EtagFactory {
 }
 
 impl EtagHasher {
-    /// Adds the next stripe's block checksums. If an MD5 is needed, returns a submitter that queues
-    /// the stripe for hashing.
+    /// Adds the next stripe's block checksums. If an MD5 is needed, returns a submitter, with which
+    /// the caller must queue the stripe for hashing.
     pub(crate) fn add_stripe(&mut self, stripe: &EncodedStripe) -> Option<StripeSubmitter> {
         self.crc64 = self
             .crc64

@@ -3,8 +3,9 @@
 //! encryption, and a run is a batch of packages.
 //!
 //! Invariant: memory use is bounded, however slow the clients are. A request holds at most
-//! [`PENDING_RUNS_PER_STREAM`] runs plus the run being filled (1.5 MiB in all). With fewer than
-//! eight requests, the limit is higher: they split [`PENDING_RUNS_TOTAL`] runs (8 MiB) equally.
+//! [`PENDING_RUNS_PER_STREAM`] runs plus the run being filled (1.5 MiB in all). If fewer than eight
+//! requests are active, each may instead hold an equal share of [`PENDING_RUNS_TOTAL`] runs (8
+//! MiB).
 
 use super::{Chunk, HashError, PendingHash, StripeSubmitter};
 use crate::memory::buffer_pool::PooledBuffer;
@@ -12,10 +13,11 @@ use std::collections::VecDeque;
 
 /// Packages per run: about 512 KiB.
 const PACKAGES_PER_RUN: usize = 8;
-/// Limit on a request's pending runs, unless its share of [`PENDING_RUNS_TOTAL`] is larger. A
-/// request that exceeds its limit waits until only half that many are pending; these keep the MD5
-/// threads busy while more data is received. Draining several runs per wait matters because each
-/// wait costs two context switches and stalls the client.
+/// Limit on a request's pending runs, unless its share of [`PENDING_RUNS_TOTAL`] is larger.
+///
+/// A request that exceeds its limit waits until the pending runs drop to half the limit. The
+/// remaining runs keep the MD5 threads busy while more data is received. Waiting for several runs
+/// at once is cheaper, because each wait costs two context switches and stalls the client.
 const PENDING_RUNS_PER_STREAM: usize = 2;
 /// Budget of pending runs that is split equally among the requests. It raises their limits only
 /// while few objects are being hashed.
@@ -25,7 +27,6 @@ const PENDING_RUNS_TOTAL: usize = 16;
 #[derive(Default)]
 pub(super) struct PlaintextQueue {
     current_run: Vec<Chunk>,
-    /// Number of runs submitted so far.
     submitted_run_count: usize,
     pending_runs: VecDeque<PendingHash>,
 }

@@ -1,11 +1,12 @@
 //! Determines which disks are unavailable for a stripe, and how far the stripe's failure tolerance
-//! may drop as a result.
+//! may drop as a result. The tolerance is the number of node and disk losses that the stripe
+//! survives.
 //!
 //! A stripe is spread over as many nodes as possible. If nodes are down, slow or failing, the
-//! stripe is written to fewer nodes. Full disks may also reduce the stripe's tolerance, but not
-//! below [`Tolerance::required_when_full`]. A write that would fall below the floor is rejected, because a few
-//! node or disk losses could destroy the data. Metadata backups are exempt, because a backup with
-//! low tolerance is better than none.
+//! stripe is written to fewer nodes. Full disks may also reduce the tolerance, but not below
+//! [`Tolerance::required_when_full`]. A write that would fall below that minimum is rejected,
+//! because a few node or disk losses could destroy the data. Metadata backups are exempt, because a
+//! backup with low tolerance is better than none.
 
 use super::FanoutError;
 use crate::nodes::{HealthView, Nodes, RejectReason};
@@ -66,8 +67,8 @@ impl<'a> UnavailableDisks<'a> {
         }
     }
 
-    /// Limits the required tolerance to `min_tolerance`. Otherwise a node that becomes responsive
-    /// again could raise the requirement in the middle of a write, and make that write fail.
+    /// Caps the required tolerance at `min_tolerance`. Without the cap, a node that recovers in the
+    /// middle of a write could raise the requirement, and make that write fail.
     pub(super) fn cap_tolerance(mut self, min_tolerance: Tolerance) -> Self {
         self.min_tolerance_cap = self.min_tolerance_cap.min_with(min_tolerance);
         self
@@ -107,8 +108,8 @@ impl<'a> UnavailableDisks<'a> {
     /// full.
     ///
     /// A slow disk on a responsive node still counts as available, so it does not lower this
-    /// requirement. Lowering it would be permanent for the stripe: repair cannot move a shard back
-    /// to its home disk while that disk is full.
+    /// requirement. A stripe written with a lower tolerance would keep it, because repair cannot
+    /// move a shard back to its assigned disk while that disk is full.
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disk_counts = self.disks_per_node(|disk| self.is_responsive(disk));
         if disk_counts.len() < Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {

@@ -1,5 +1,6 @@
-//! Prepares a fan-out: chooses the stripe's placement group, picks substitutes for unavailable
-//! disks, and reserves a staging slot (a receive buffer on the node) for every shard in one step.
+//! Prepares the write of a stripe's shards: chooses the stripe's placement group, picks substitutes
+//! for unavailable disks, and reserves a staging slot for every shard in one step. A staging slot
+//! is a receive buffer on a node, and a `Credit` is the right to use one.
 
 use super::FanoutError;
 use super::availability::UnavailableDisks;
@@ -31,8 +32,8 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Reservation {
     pub(super) map: Arc<ClusterMap>,
     pub(super) placement: Placement,
-    /// The failure tolerance that the placement was required to have. Only enforced while a disk is
-    /// full.
+    /// The number of node and disk losses that the placement was required to survive. Only enforced
+    /// while a disk is full.
     pub(super) min_tolerance: Tolerance,
     /// One staging slot per shard, in shard order. An entry is `None` only if the shard's node has
     /// fewer staging slots in total than shards to store.
@@ -70,8 +71,8 @@ pub(super) async fn reserve(
 }
 
 /// A placement group, the disks that it assigns to the shards (`home_disks`), and the disks that
-/// the shards are first written to (`initial_disks`). The entries for shards that a shortened
-/// stripe omits are unused.
+/// the shards are first written to (`initial_disks`). If the stripe has fewer than 14 shards, the
+/// other entries are unused.
 pub(super) struct Placement {
     shape: Shape,
     pub(super) group: PlacementGroupId,
@@ -88,9 +89,10 @@ impl Placement {
     }
 
     /// Chooses a placement, and returns it with the minimum failure tolerance that it had to meet.
-    /// Prefers a group whose disks are all responsive; any unavailable disk is replaced by a
-    /// substitute before the first write. If too few disks are healthy, also uses disks that are
-    /// slow or have rejected writes. If that fails too, retries briefly.
+    ///
+    /// Prefers a placement group whose disks are all responsive. Any unavailable disk is replaced
+    /// by a substitute before the first write. If too few disks are healthy, also uses disks that
+    /// are slow or have rejected writes. If that fails too, retries for up to `PLACEMENT_TIMEOUT`.
     async fn choose(
         gateway_state: &Shared,
         stripe_id: StripeId,
@@ -120,8 +122,8 @@ impl Placement {
                     seed,
                 );
                 if let Some(placement) = placement.filter(|placement| {
-                    // A stripe with fewer shards than the cluster map's shape could still fit into
-                    // a full cluster. Check the space anyway, so that a full cluster rejects
+                    // A stripe with fewer shards than the cluster's default could still fit into a
+                    // full cluster. Check for free space anyway, so that a full cluster rejects
                     // objects of every size.
                     (shape >= map.shape() || unavailable_disks.has_enough_space())
                         && unavailable_disks
@@ -194,8 +196,9 @@ impl Placement {
             .each_ref()
             .map(|slot| slot.disk);
         let mut initial_disks = home_disks;
-        // Also move shards that crowd a node. Judge crowding by the cluster map's shape if that is
-        // wider: a stripe with few shards need not be spread more evenly than the other stripes.
+        // Also move shards off nodes that hold too many. If this stripe has fewer shards than the
+        // cluster's default, use the default's limit: a narrow stripe need not be spread more
+        // evenly than the others.
         let overcrowded_shards =
             map.overcrowded_shards(&home_disks, shape.max(map.shape()), |disk| {
                 !is_unavailable(disk)
@@ -258,8 +261,8 @@ impl Placement {
                 .iter()
                 .filter(|other| **other == node)
                 .count();
-            // A node's first shard always gets a staging slot, which skips the lookup in the usual
-            // case.
+            // A node's first shard always gets a staging slot, so the usual case skips the
+            // `slot_count` lookup.
             *gets_credit =
                 earlier_shard_count == 0 || earlier_shard_count < credits.slot_count(node);
             if *gets_credit {

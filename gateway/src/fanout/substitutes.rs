@@ -17,9 +17,9 @@ impl Fanout<'_> {
         .cap_tolerance(self.min_tolerance)
     }
 
-    /// If the shard is queued in `shards_to_retry_on_home_disk`, dequeues it and, if its home disk
-    /// (the disk that its placement group assigns) is available, makes that its initial disk and
-    /// returns it. Otherwise returns `None`.
+    /// If the shard is in `shards_to_retry_on_home_disk`, removes it from that list and returns its
+    /// home disk (the one that its placement group assigns). That disk also becomes the shard's
+    /// initial disk. Returns `None` if the shard is not in the list, or the disk is unavailable.
     pub(super) fn take_home_disk_retry(&mut self, index: ShardIndex) -> Option<DiskId> {
         let position = self
             .shards_to_retry_on_home_disk
@@ -37,7 +37,7 @@ impl Fanout<'_> {
     /// Picks a substitute that keeps the stripe as widely spread as possible. In order of
     /// preference: a responsive disk not yet tried for this shard, any responsive disk, a slow
     /// disk. Returns `None` if there is no such disk, or if full disks would leave the stripe below
-    /// its minimum tolerance.
+    /// its minimum failure tolerance.
     pub(super) fn choose_substitute(&self, index: ShardIndex) -> Option<DiskId> {
         let nodes = &self.shared.nodes;
         let slow_or_unavailable_disks = UnavailableDisks::with_view(
@@ -101,8 +101,8 @@ impl Fanout<'_> {
             })
     }
 
-    /// Counts the shard's write attempts toward the attempt limit. Attempts on full disks are
-    /// exempt; they cannot repeat, since each full disk is tried only once.
+    /// Counts the shard's write attempts toward `ATTEMPTS_MAX`. Attempts on full disks do not
+    /// count. They are bounded anyway, because each full disk is tried only once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
         let reject_reasons = self.shared.nodes.rejecting_disks();
         let counts_as_attempt = |disk| reject_reasons.get(&disk) != Some(&RejectReason::Full);
@@ -139,8 +139,9 @@ impl Fanout<'_> {
             .collect()
     }
 
-    /// Returns, for each shard, the disk of its durable copy, or else of its standby copy, or else
-    /// of its latest outstanding attempt.
+    /// Returns the disk on which each shard is expected to end up. In order of preference, that is
+    /// the disk of its accepted write, of its standby (a durable write held in reserve), or of its
+    /// latest outstanding attempt.
     fn expected_disks(&self) -> [Option<DiskId>; TOTAL_SHARDS] {
         let mut shard_disks = [None; TOTAL_SHARDS];
         for attempt in self.attempts.iter().filter(|attempt| !attempt.is_finished) {

@@ -1,6 +1,6 @@
 //! Chooses the holder (disk) from which to fetch each shard. A holder must be listed in the cluster
-//! map, be connected, and not have already failed to supply a good copy. A holder is "ready" if it
-//! also responds promptly.
+//! map, must be connected, and must not have failed to supply the shard during this read. A holder
+//! is "ready" if it also responds promptly.
 //!
 //! A node that is busy or has just disconnected still has its shards. If the stripe cannot be read
 //! without those shards, the fetches are retried briefly before the read fails. If a node is
@@ -29,8 +29,8 @@ pub(super) struct FailedHolder {
 }
 
 impl FailedHolder {
-    /// Returns true if the holder has no good copy, and false if it was only busy or disconnected
-    /// and may be retried.
+    /// Returns true if the holder does not have the shard intact. Returns false if it was only busy
+    /// or disconnected, and may be retried.
     fn is_permanent(&self) -> bool {
         !matches!(
             self.reason,
@@ -83,10 +83,9 @@ impl Gather {
             })
     }
 
-    /// Returns the shard's home disk (the disk that the placement group assigns to it) as a
-    /// fallback. Applies only if the stripe row records the shard on a substitute disk, and that
-    /// disk turned out to have no copy. Repair may have moved the shard to its home disk since the
-    /// row was read.
+    /// Returns the shard's home disk (the one that the placement group assigns to it), if the
+    /// stripe's metadata row names a substitute disk that turned out not to have the shard. Repair
+    /// may have moved the shard to its home disk since the row was read.
     fn home_disk_fallback(&self, index: ShardIndex) -> Option<DiskId> {
         self.row
             .override_for(index)
@@ -94,7 +93,7 @@ impl Gather {
         self.map.home_disk_of(&self.row, index)
     }
 
-    /// Returns whether the disk has reported that it has no good copy.
+    /// Returns whether the disk has reported that the shard is missing or damaged.
     fn lacks_copy(&self, index: ShardIndex, disk: DiskId) -> bool {
         self.failed_holders.iter().any(|failed_holder| {
             (failed_holder.index, failed_holder.disk) == (index, disk)
@@ -108,8 +107,8 @@ impl Gather {
             .any(|failed_holder| (failed_holder.index, failed_holder.disk) == (index, disk))
     }
 
-    /// Returns whether repair may have moved this shard to its home disk since the row was read, or
-    /// is about to. A missing copy is then no sign of damage.
+    /// Returns whether repair may have moved this shard to its home disk since the stripe's row was
+    /// read, or is about to move it. A missing shard is then no sign of damage.
     fn may_have_moved(&self, index: ShardIndex) -> bool {
         self.row.override_for(index).is_some()
             || self
@@ -118,8 +117,8 @@ impl Gather {
                 .is_some_and(|placement_group| !placement_group.slot(index).sources.is_empty())
     }
 
-    /// Returns whether an unavailable shard may soon be available: one of its holders is on a node
-    /// that the map shows as up, and has not reported that it lacks a good copy.
+    /// Returns whether an unavailable shard may soon be available. That requires a holder that has
+    /// not reported the shard missing or damaged, on a node that the cluster map shows as up.
     fn may_become_available(&self, index: ShardIndex) -> bool {
         if self.excluded_parity_shards.contains(&index) {
             return false;
@@ -180,9 +179,9 @@ impl Gather {
         true
     }
 
-    /// Makes busy and disconnected holders eligible again, since they may have recovered. Also
-    /// called while only late shards are outstanding, because their connections may be dead and
-    /// their responses may never arrive.
+    /// Makes busy and disconnected holders eligible again, since they may have recovered. Call it
+    /// before a retry, and also while all outstanding fetches are overdue: their connections may be
+    /// dead, so that no response ever arrives.
     pub(super) fn readmit_holders(&mut self) {
         self.health_view = self.shared.nodes.view_for_reading();
         self.failed_holders.retain(FailedHolder::is_permanent);

@@ -1,9 +1,10 @@
 //! Reads short ranges of many stripes together. Sends one request per node, or more if the
-//! protocol's size limits require it. Ranges in the same or in adjacent blocks share a disk read.
+//! protocol's size limits require it. Ranges in the same or in adjacent CRC blocks share a disk
+//! read.
 //!
-//! This is only a fast path: each shard is requested once, from its preferred disk. The caller
-//! reads any range that is not returned with a [`Gather`](super::Gather), which also reports
-//! damage.
+//! This is only a fast path: each shard is requested once, from its preferred disk. If a range is
+//! not returned, the caller reads it with a [`Gather`](super::Gather), which also reports damaged
+//! shards.
 
 use super::are_blocks_intact;
 use super::plan::needed_ranges;
@@ -25,11 +26,13 @@ use tokio::time::timeout;
 
 /// Maximum length of a merged range, so that the node still schedules it as a short read.
 const MERGED_BYTES_MAX: usize = 256 << 10;
-/// Upper bounds, in bytes, for estimating the size of an encoded response: of one block checksum,
-/// and (`FRAMING_BYTES_MAX`) of the other fields of one range's result or of the response itself.
+/// Upper bounds for estimating the size of an encoded response. `CHECKSUM_BYTES_MAX` covers one
+/// block checksum. `FRAMING_BYTES_MAX` covers the remaining fields of one range's result, and also
+/// those of the response itself.
 const CHECKSUM_BYTES_MAX: usize = 10;
 const FRAMING_BYTES_MAX: usize = 16;
-/// Responses are awaited for at most this many hedge delays.
+/// Limit on the total wait for responses, in multiples of the hedge delay (the time after which a
+/// fetch counts as overdue).
 const HEDGE_DELAYS_MAX: usize = 8;
 
 /// Blocks to fetch from one shard.
@@ -106,9 +109,10 @@ pub(crate) async fn gather_many(
     chunks.into_iter().map(all_chunks_or_none).collect()
 }
 
-/// Waits for `count` responses. Once some have arrived, gives up on the rest if a hedge delay
-/// passes without another. While none has arrived, keeps waiting, up to `HEDGE_DELAYS_MAX`: the
-/// nodes are probably all busy, and falling back to one request per range would add to their load.
+/// Waits for `count` responses, for at most `HEDGE_DELAYS_MAX` hedge delays. Once some have
+/// arrived, gives up as soon as a hedge delay passes without another. While none has arrived, keeps
+/// waiting: the nodes are probably all busy, and falling back to one request per range would add to
+/// their load.
 async fn collect_responses(
     shared: &Shared,
     inbox: &Inbox<FetchManyResponse>,
@@ -192,7 +196,8 @@ fn merge_adjacent(mut fetches: Vec<Fetch<'_>>) -> Vec<Fetch<'_>> {
     fetches
 }
 
-/// Splits sorted fetches into runs that each go to one node and stay within the protocol's limits.
+/// Splits sorted fetches into requests. Each request goes to one node, and stays within the
+/// protocol's limits.
 fn split_into_requests<'a, 'row>(mut fetches: &'a [Fetch<'row>]) -> Vec<&'a [Fetch<'row>]> {
     let mut requests = Vec::new();
     while let Some(first) = fetches.first() {

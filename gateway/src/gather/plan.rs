@@ -25,13 +25,13 @@ pub(super) struct ShardState {
     pub(super) received_ranges: Vec<Range<usize>>,
     /// Blocks that were requested and have not arrived.
     pub(super) in_flight_range: Option<Range<usize>>,
-    /// The shard is missing or damaged, or has no reachable holder.
+    /// The shard is missing or damaged, or no disk that holds it is reachable.
     pub(super) is_failed: bool,
-    /// The shard is overdue, or its holder is known to be slow. It is used if it arrives, but is
-    /// waited for only if too few other shards remain.
+    /// The shard is overdue, or its disk is known to be slow. The read uses the shard if it
+    /// arrives, but waits for it only if too few other shards remain.
     pub(super) is_late: bool,
-    /// The stripe has fewer than ten data shards and does not store this one, which counts as all
-    /// zeros.
+    /// This is one of the data shards that a stripe with fewer than ten does not store. It counts
+    /// as all zeros.
     pub(super) is_omitted: bool,
 }
 
@@ -119,8 +119,8 @@ pub(super) fn has_enough_shards(
     }
 }
 
-/// Returns the needed shards that have not been received, and one byte range that covers the blocks
-/// needed from all of them. Returns `None` if every needed shard has been received.
+/// Returns one byte range that covers all missing blocks, and the shards from which they are
+/// missing. Returns `None` if all needed blocks have been received.
 pub(super) fn blocks_to_rebuild(
     shard_ranges: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
@@ -148,8 +148,8 @@ fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
 }
 
 /// Plans the next fetches. If all needed shards are available, fetches only the needed blocks.
-/// Otherwise fetches the missing range from ten other shards in order to reconstruct it, preferring
-/// shards that are needed anyway.
+/// Otherwise the missing range must be reconstructed, so it is fetched from ten other shards.
+/// Shards that are needed anyway are preferred.
 pub(super) fn plan_fetches(
     shard_ranges: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
@@ -439,8 +439,8 @@ mod tests {
     }
 
     proptest! {
-        /// With at most four shards lost, one round of fetches is enough, is minimal, and requests
-        /// no lost shard.
+        /// With at most four shards lost, one round of fetches is enough. That round is minimal,
+        /// and requests no lost shard.
         #[test]
         fn one_round_of_fetches_suffices_with_any_four_shards_lost(
             needed_shard_ranges in any_shard_ranges(),

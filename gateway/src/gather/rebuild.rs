@@ -1,10 +1,10 @@
 //! Reconstructs missing shards from ten others.
 //!
 //! The result can be wrong even though all ten inputs match their digests: parity that was already
-//! corrupt when stored still matches its digest, and a codec may be faulty. If a whole shard was
-//! reconstructed, it is therefore checked against its own digest, and on a mismatch reconstructed
-//! again from a different set of ten shards. A part of a shard cannot be checked against the
-//! digest, so it is only as reliable as the inputs and the codec.
+//! corrupt when stored still matches its digest, and a codec may be faulty. A fully reconstructed
+//! shard is therefore checked against its own digest. On a mismatch, it is reconstructed again from
+//! a different set of ten shards. A part of a shard cannot be checked against the digest, so it is
+//! only as reliable as the inputs and the codec.
 
 use super::{Gather, GatherError, plan};
 use bytes::Bytes;
@@ -94,10 +94,11 @@ impl Gather {
         self.row.digests.get(index.get()) == Some(&digest) || is_planted(Bug::DigestIgnored)
     }
 
-    /// After a reconstruction failed verification, excludes one of the parity shards that it used
-    /// (the next in index order), so that another shard is fetched instead. Exclusions accumulate
-    /// until fewer than ten shards would remain. Then only the newest exclusion is kept, since that
-    /// shard may be the only corrupt one.
+    /// Handles a reconstruction that failed verification. Excludes the next parity shard, in index
+    /// order, that was an input, so that another shard is fetched instead.
+    ///
+    /// Exclusions accumulate until fewer than ten shards would remain. Then only the newest
+    /// exclusion is kept, because that shard may be the only corrupt one.
     fn exclude_next_parity(
         &mut self,
         range: &Range<usize>,

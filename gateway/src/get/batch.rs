@@ -1,7 +1,7 @@
-//! **The GET protocol for a batch.** The steps are those of [`super`], but one query per metadata
-//! group looks up all its keys, and one message per node fetches all its ranges. Any object that
-//! this fails to look up or fetch is left to the ordinary read path, which retries, hedges and
-//! reconstructs.
+//! **The GET protocol for a batch of objects.** The steps are those of [`super`], but one query per
+//! metadata group looks up all of that group's keys, and one message per node fetches all of that
+//! node's ranges. If an object cannot be looked up or fetched this way, it is left to the ordinary
+//! read path, which retries, hedges and reconstructs.
 
 use super::ObjectReader;
 use super::buffer::ReadStep;
@@ -24,8 +24,8 @@ use tenfour_types::level::BATCHED_READS_LEVEL;
 use tenfour_types::{MetaGroupId, ObjectKey};
 use tokio::time::Instant;
 
-/// A batch looks up the stripe locations of only this many bytes of each object. The object's
-/// reader looks up the rest as it needs it.
+/// A batch looks up the stripe locations of at most this many bytes of each object. The object's
+/// reader looks up the remaining locations on demand.
 const LOCATED_BYTES_MAX: u64 = 16 << 20;
 /// Maximum length of a read that is fetched as part of a batch. Longer reads gain nothing from
 /// sharing a message.
@@ -47,7 +47,7 @@ impl Gateway {
         let bucket_id = self.authorize(authorizer).await?.bucket.id;
         let routing_config = metadata.config();
         let mut reads_by_group: BTreeMap<MetaGroupId, (Vec<usize>, Vec<_>)> = BTreeMap::new();
-        // Sorted keys are faster to look up: neighbours share blocks of the metadata store, and
+        // Sorted keys are faster to look up: adjacent keys share blocks of the metadata store, and
         // often a stripe.
         let mut sorted_reads: Vec<_> = reads.iter().enumerate().collect();
         sorted_reads.sort_unstable_by_key(|&(_, &(key, _))| key);
@@ -128,8 +128,8 @@ impl Gateway {
         Ok(lookup)
     }
 
-    /// Implements [`tenfour_ops::Backend::prefetch`]. The data is parked in each reader, so other
-    /// requests can reclaim its memory.
+    /// Implements [`tenfour_ops::Backend::prefetch`]. Each reader parks its fetched data, which
+    /// lets other requests reclaim that memory.
     pub(crate) async fn prefetch(
         &self,
         bodies: Vec<&mut Box<dyn BodyStream>>,
@@ -197,13 +197,13 @@ impl Gateway {
 }
 
 impl ObjectReader {
-    /// Whether the reader has data to read, and has neither fetched any nor found any in the cache.
+    /// Returns whether the reader has data left to read, and none of it is fetched or buffered yet.
     fn needs_fetch(&self) -> bool {
         self.fetch_offset == self.delivered_offset && self.fetch_offset < self.end
     }
 
-    /// Returns the one step that reads all the data, and its segment, if the read is short and lies
-    /// within one stripe.
+    /// If the read is short and lies within one stripe, returns its segment and the single step
+    /// that reads all of it.
     fn single_step_read(&self) -> Option<(Segment, ReadStep)> {
         let segment = self.segments.front().filter(|segment| {
             self.end - self.fetch_offset <= BATCHED_READ_BYTES_MAX

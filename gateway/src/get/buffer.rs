@@ -1,4 +1,4 @@
-//! A reader's buffer of data that has been gathered but not yet delivered to the client.
+//! A reader's buffer of data that has been fetched but not yet delivered to the client.
 
 use super::encrypted::EncryptedPackages;
 use crate::cache;
@@ -10,7 +10,7 @@ use std::ops::Range;
 use tenfour_encryption::extent::PackageRange;
 use tenfour_types::Extent;
 
-/// Data that has been gathered or is being prefetched, and has not been delivered.
+/// Undelivered data that has been fetched from the nodes, or is being prefetched.
 #[derive(Default)]
 pub(super) struct ReadBuffer {
     pub(super) ready_chunks: VecDeque<Bytes>,
@@ -21,7 +21,7 @@ pub(super) struct ReadBuffer {
 }
 
 impl ReadBuffer {
-    /// Appends the gathered data of a read step.
+    /// Appends the fetched data of a read step.
     pub(super) fn add(&mut self, step: &ReadStep, chunks: impl IntoIterator<Item = Bytes>) {
         match &step.packages {
             None => self
@@ -60,7 +60,8 @@ impl Readahead for ReadBuffer {
     }
 }
 
-/// The part of an extent that is read in one step.
+/// One read from the nodes or the cache. It covers part of an extent, which is an object's byte
+/// range within one stripe.
 pub(super) struct ReadStep {
     pub(super) extent: Extent,
     /// Number of object (plaintext) bytes.

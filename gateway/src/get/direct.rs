@@ -2,8 +2,9 @@
 //! Divides the read into chunks, finds each chunk's node, and asks that node to deliver (write) the
 //! chunk to the client. See `tenfour_ops::direct`.
 //!
-//! A failed delivery is never retried. The front end reads that chunk through the gateway instead,
-//! whose ordinary read path tries the other holders, reconstructs, and reports damage.
+//! A failed delivery is never retried. The front end reads that chunk through the gateway instead.
+//! The ordinary read path then tries other disks, reconstructs the chunk if necessary, and reports
+//! any damage.
 
 use super::ObjectReader;
 use super::buffer::ReadBuffer;
@@ -34,9 +35,8 @@ use tenfour_types::shard_service::{ShardRef, ToNode};
 use tenfour_types::{Scaled, ShardIndex};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-/// A node may write to a DC (RDMA Dynamically Connected) target only for a limited time, its lease.
-/// The gateway waits this much longer, to allow for clock drift and for packets still in the
-/// network.
+/// A node may write to a DC (RDMA Dynamically Connected) target only for a limited time. The
+/// gateway waits this much longer, to allow for clock drift and for packets still in the network.
 const DC_WRITE_LEASE_MARGIN: Duration = Duration::from_secs(1);
 
 /// The state of a reader whose data is written to the client directly by the nodes.
@@ -80,7 +80,7 @@ impl ObjectReader {
 
     /// Returns whether the cache holds both the first and the last page that the read needs from
     /// its first stripe. If it holds only the first, such as a file's header, the rest is probably
-    /// not cached; that page is then dropped from the buffer, and the reader rewound.
+    /// not cached. That page is then dropped from the buffer, and the reader is rewound.
     async fn is_served_from_cache(&mut self) -> bool {
         if self.fetch_offset == self.delivered_offset {
             return false;
@@ -113,8 +113,8 @@ impl ObjectReader {
         Ok(Some(Box::new(stripe)))
     }
 
-    /// Plans the chunks from `position` to the end of its stripe, but no more bytes than may be in
-    /// flight to one client.
+    /// Plans the chunks from `fetch_offset` to the end of the stripe that contains it. The total is
+    /// capped at the number of bytes that may be in flight to one client.
     async fn plan_stripe(&mut self, direct_read: DirectRead) -> Result<PlannedStripe, ReadError> {
         let segment = self.current_segment().await?;
         let shared = self.gateway.shared.clone();
@@ -333,8 +333,8 @@ impl BodyStream for FallbackReader {
 }
 
 /// Sends the requests, and returns the indexes and digests of the delivered chunks. Gives up on the
-/// rest once no node has responded for `hedge_delay`. With a fixed deadline, the nodes would seem
-/// late whenever the client's network port is saturated.
+/// rest once no node has responded for `hedge_delay`. A fixed deadline would not work, because the
+/// nodes would seem late whenever the client's network port is saturated.
 async fn deliver_until_stalled(
     requests: Vec<DeliveryRequest<'_>>,
     hedge_delay: Duration,
@@ -364,10 +364,11 @@ async fn deliver_until_stalled(
     delivered_chunks
 }
 
-/// Delivers a chunk to a DC target. The node first reads the chunk from disk, and is told to write
-/// it to the client only if it reported ready within `hedge_delay`. A slow disk therefore cannot
-/// cause a late write. If the write then fails or gets no response, waits until none of its packets
-/// can still arrive.
+/// Delivers a chunk to a DC target in two phases. First the node reads the chunk from disk, and
+/// reports that it is ready. Only if that takes less than `hedge_delay` is the node told to write
+/// to the client. A slow disk therefore cannot cause a late write.
+///
+/// If the write fails or gets no response, this waits until none of its packets can still arrive.
 async fn deliver_in_two_phases(
     request: DeliveryRequest<'_>,
     hedge_delay: Duration,

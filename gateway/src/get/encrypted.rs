@@ -15,14 +15,14 @@ use tenfour_encryption::{
 use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
-/// Shortens `requested_range`, a plaintext range within an extent, to `max_bytes`, rounded up to
-/// the end of a package. Returns the shortened range and the packages that cover it.
+/// Truncates `requested_range`, a plaintext range within an extent, to `max_bytes`, and then rounds
+/// its end up to a package boundary. Returns that range and the packages that cover it.
 pub(super) fn limit_to_packages(
     requested_range: Range<usize>,
     max_bytes: usize,
     extent: &Extent,
 ) -> (Range<usize>, PackageRange) {
-    // Round up to a package boundary, so that no package is gathered twice.
+    // Round up to a package boundary, so that no package is fetched twice.
     let end = (requested_range.start + max_bytes)
         .next_multiple_of(PACKAGE_PLAINTEXT_BYTES)
         .min(requested_range.end);
@@ -43,10 +43,9 @@ pub(super) enum KeyState {
     Unlocked(DataKey),
 }
 
-/// Gathered ciphertext packages, and the plaintext range requested from them.
+/// Ciphertext packages fetched from the storage nodes, and the plaintext range to return from them.
 pub(super) struct EncryptedPackages {
     extent: Extent,
-    /// Number of the next package to decrypt.
     next_package: u32,
     /// Plaintext bytes to skip at the start of the next package.
     skip_bytes: usize,

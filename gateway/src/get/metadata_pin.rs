@@ -1,6 +1,6 @@
-//! Protects an overwritten or deleted version from garbage collection, with a pin stored in its
-//! metadata group. A read ticket would also delay the collection of unrelated data; a pin does not,
-//! but it costs two commits.
+//! Protects an overwritten or deleted object version from garbage collection, with a pin stored in
+//! its metadata group. Ordinary reads use a read ticket instead, which also delays the collection
+//! of unrelated data. A pin affects only its version, but costs two commits.
 
 use super::version::ObjectVersion;
 use crate::gateway::Gateway;
@@ -23,8 +23,8 @@ impl MetadataPin {
     /// level is too low for pins, or the version's data was already freed.
     pub(super) async fn acquire(gateway: &Gateway, object: &ObjectVersion) -> Option<Self> {
         let (pin_sender, pin_receiver) = oneshot::channel();
-        // A separate task, so that a pin is removed even if the caller is cancelled during the
-        // commit.
+        // Use a separate task, so that the pin is removed even if the caller is cancelled during
+        // the commit.
         tokio::spawn(pin_until_dropped(
             gateway.clone(),
             object.clone(),
@@ -63,7 +63,7 @@ async fn commit_with_retry(
     let ticket = lease.allocate_command();
     let envelope = Envelope {
         id: ticket.id(),
-        // Pins need no authorization, so the configuration can never be stale.
+        // Pins need no authorization. The highest configuration version is never rejected as stale.
         config: ConfigVersion(u64::MAX),
         command,
     };

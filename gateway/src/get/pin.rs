@@ -1,17 +1,18 @@
-//! Pins the version being read, without blocking garbage collection of other data that is deleted
-//! during the read.
+//! Pins the object version being read, without blocking garbage collection of other data that is
+//! deleted during the read.
 //!
-//! A read ticket prevents the garbage collection of all data that the ticket's metadata group has
-//! replaced or deleted since the ticket was taken. A client may read for hours, so one ticket could
-//! keep a lot of garbage from being collected. The ticket is therefore periodically exchanged for a
-//! new one (renewed), which is safe as long as the version is still current. Once the version is
-//! replaced, a GET keeps its last ticket for a limited time. An object handle, which keeps a
-//! version open for many reads, instead exchanges the ticket for a [`MetadataPin`] that protects
-//! only that version.
+//! A read ticket protects all data that its metadata group replaces or deletes after the ticket was
+//! taken. A client may read for hours, so one ticket could keep a lot of garbage from being
+//! collected. The ticket is therefore periodically exchanged for a new one (renewed), which is safe
+//! as long as the version is still current.
 //!
-//! A new ticket protects only the data's current location, but repacking and restriping can move
-//! the data of a current version. Each renewal therefore starts a new *generation*, and readers
-//! must look up their segments again in each generation.
+//! Once the version is replaced, a GET keeps its last ticket for a limited time. An object handle,
+//! which keeps a version open for many reads, instead exchanges the ticket for a [`MetadataPin`]
+//! that protects only that version.
+//!
+//! A new ticket protects only the data's current location, but background jobs can move the data of
+//! a current version to other stripes. Each renewal therefore starts a new *generation*. In each
+//! generation, readers must look up their segments (the locations of the data in stripes) again.
 
 use super::ObjectVersion;
 use super::metadata_pin::MetadataPin;
@@ -47,7 +48,7 @@ pub(super) struct TicketRenewal {
 struct PinnedLocation {
     generation: u64,
     /// For an object handle, the segments that were looked up in this generation, by object offset.
-    /// `None` for a plain GET, which is how the two are told apart.
+    /// Always `Some` for a handle, and `None` for a plain GET.
     handle_segments: Option<BTreeMap<u64, Segment>>,
 }
 
@@ -178,8 +179,8 @@ impl VersionPin {
         })
     }
 
-    /// Caches segments for a handle, unless the ticket was renewed during their lookup.
-    /// `generation` is the generation in which the lookup started.
+    /// Caches segments for a handle, unless the ticket was renewed during their lookup. The lookup
+    /// started in `generation`.
     pub(super) fn cache_segments<'a>(
         &self,
         generation: u64,
@@ -281,8 +282,8 @@ async fn renew_ticket(
     })
 }
 
-/// Looks up the first page of a pinned version's segments. Returns an empty list on failure;
-/// readers then look them up themselves.
+/// Looks up the first page of a pinned version's segments. Returns an empty list on failure, in
+/// which case each reader does its own lookup.
 async fn first_segments(gateway: &Gateway, object: &ObjectVersion) -> Vec<Segment> {
     let query = object.segments_query((0, u64::MAX));
     let result = gateway.metadata().query(object.group, query).await;

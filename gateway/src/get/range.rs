@@ -4,8 +4,9 @@ use tenfour_metadata_client::api::ObjectView;
 use tenfour_ops::transfer::{ReadError, ReadRange};
 use tenfour_types::Body;
 
-/// Returns the byte range whose segments to look up, before the object's size is known. It always
-/// covers the requested bytes. `None` for a HEAD, which needs no segments.
+/// Returns the byte range whose segments (data locations) to look up. The object's size is not
+/// known yet, so the range may be larger than the request. Returns `None` for a HEAD, which needs
+/// no segments.
 pub(super) fn lookup_range(requested_range: ReadRange) -> Option<(u64, u64)> {
     match requested_range {
         ReadRange::Head => None,

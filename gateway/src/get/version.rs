@@ -33,8 +33,8 @@ impl ObjectVersion {
         }
     }
 
-    /// Builds a query for the version's manifest and the first segments of `range`. The response
-    /// shows whether the version still exists.
+    /// Builds a query for the version's manifest, and for the first segments (data locations) of
+    /// `range`. The response shows whether the version still exists.
     pub(super) fn manifest_query(
         &self,
         feature_level: Level,

@@ -1,5 +1,5 @@
 //! Assigns each metadata group to one live gateway, for background work that must be done once per
-//! group.
+//! group. A gateway is identified by the id of the lease that it holds from the metadata service.
 
 use crate::gateway::Gateway;
 use std::time::Duration;

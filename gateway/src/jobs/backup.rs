@@ -91,8 +91,8 @@ impl Gateway {
         }
     }
 
-    /// Allocates a unique backup number. Fails if another backup has been started since the
-    /// `last_known_number` in `command`. A crash leaves the allocated number unused.
+    /// Allocates a unique backup number. Fails if a backup newer than the command's
+    /// `last_known_number` has been started. A crash leaves the allocated number unused.
     async fn allocate_backup_number(&self, command: ClusterCommand) -> Result<u64, BackupError> {
         match self.metadata().cluster_command(command).await?? {
             ClusterSuccess::Backup(number) => Ok(number),
@@ -138,8 +138,8 @@ impl Gateway {
         Ok(Some(backup))
     }
 
-    /// Takes a full backup, limited to `rate_limit` bytes per second if given. Sets
-    /// `started_number` to the backup's number as soon as that is allocated.
+    /// Takes a full backup, at no more than `rate_limit` if that is set. Stores the backup's number
+    /// in `started_number` as soon as it is allocated.
     async fn back_up_full(
         &self,
         series: &SeriesStatus,
@@ -172,8 +172,8 @@ impl Gateway {
                 .await;
         }
         // Read the list of lost disks before taking the snapshot. A disk that is lost later may
-        // hold chunks of this backup, so it must be absent from the list, which makes the scheduler
-        // take another full backup.
+        // hold chunks of this backup. The scheduler then sees a lost disk that is not in this list,
+        // and takes another full backup.
         let lost_disks = load_lost_disks(self).await?;
         let backup_number = self
             .allocate_backup_number(ClusterCommand::StartFullBackup {

@@ -1,10 +1,10 @@
-//! Encrypts the plaintext versions of a bucket in place.
+//! Encrypts the plaintext object versions of a bucket in place.
 //!
-//! Each version's data is rewritten as ciphertext. One command then points the version at the new
-//! data, provided that the version has not changed since it was read. The command changes nothing
-//! else, so concurrent changes to tags, ACLs and locks are kept. An interrupted run leaves only
-//! uncommitted stripes, which are garbage-collected; the next run skips versions that are already
-//! encrypted.
+//! Each version's data is rewritten as ciphertext. One metadata command then points the version at
+//! the new data, provided that the version has not changed since it was read. The command changes
+//! nothing else, so concurrent changes to tags, ACLs and locks are kept. An interrupted run leaves
+//! only uncommitted stripes, which are garbage-collected. The next run skips versions that are
+//! already encrypted.
 
 use crate::gateway::Gateway;
 use crate::memory::Flow;
@@ -25,7 +25,7 @@ use tenfour_types::limits::{LIST_KEYS_MAX, PUT_BYTES_MAX};
 use tenfour_types::{Checksum, ObjectKey, Scaled, VersionRef};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Attempts per version, if errors are transient.
+/// Maximum number of attempts per version. Only transient errors are retried.
 const ATTEMPTS_MAX: u32 = 5;
 /// Delay before the second attempt. Doubles with each further attempt.
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
@@ -52,8 +52,8 @@ pub struct EncryptionProgress {
     pub skipped_versions: u64,
     /// Versions that are still plaintext because of an error.
     pub failed_versions: u64,
-    /// Where an interrupted run can resume: all versions of all keys up to and including this one
-    /// have been processed without error.
+    /// The key after which an interrupted run can resume. Every version of this key and of the
+    /// earlier keys has been processed without error.
     pub resume_after: Option<String>,
 }
 
@@ -189,8 +189,8 @@ impl Gateway {
             ));
         }
 
-        // Size and checksums of each part. Parts are written separately, since an extent cannot
-        // span two parts.
+        // Size and checksums of each part. Parts are written separately, because an extent (a byte
+        // range in a stripe) cannot span two parts.
         let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
         let (mut part_number_marker, mut has_more) = (0, object_metadata.part_count.is_some());
         if !has_more {

@@ -1,4 +1,5 @@
-//! Runs each bucket import's background copy job on one live gateway.
+//! Runs bucket imports. Each import has a background job that copies objects from a source store,
+//! and that job runs on one live gateway.
 
 use crate::gateway::Gateway;
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,9 +63,11 @@ impl Gateway {
         }
     }
 
-    /// `known_buckets` holds the buckets that had import tombstones at the last call. Removes the
-    /// tombstones of those that have since been deleted, and updates the set. Errors are only
-    /// logged: bucket ids are not reused, so leftover tombstones only take up space.
+    /// Removes the import tombstones (markers of keys deleted during an import) of deleted buckets.
+    /// `known_buckets` holds the buckets that had tombstones at the last call, and is updated.
+    ///
+    /// Errors are only logged: bucket ids are not reused, so leftover tombstones only take up
+    /// space.
     fn clear_tombstones_of_deleted_buckets(&self, known_buckets: &mut BTreeSet<BucketId>) {
         let config = self.metadata().config();
         let buckets = config.buckets_with_document(TOMBSTONES_DOCUMENT);
@@ -80,8 +83,8 @@ impl Gateway {
         }
     }
 
-    /// Runs the import's copy job whenever it is assigned to this gateway, and stops it while it is
-    /// not. Returns when a run on this gateway reports that the job is complete.
+    /// Runs the import's copy job while the import is assigned to this gateway, and stops the job
+    /// otherwise. Returns when this gateway finds the job complete.
     async fn run_import(self, import: Import) {
         loop {
             self.wait_for_assignment(import.bucket.id, true).await;
@@ -96,9 +99,10 @@ impl Gateway {
         }
     }
 
-    /// Waits until the import is assigned to this gateway or, if `should_be_assigned` is false, until it
-    /// is not. The bucket's id selects a metadata group, and the import goes to that group's
-    /// gateway. That spreads imports over the gateways.
+    /// Waits until this gateway gains the import or, if `should_be_assigned` is false, loses it.
+    ///
+    /// The bucket's id selects a metadata group. The gateway that is assigned that group's
+    /// background work also runs the import. This spreads imports over the gateways.
     async fn wait_for_assignment(&self, bucket: BucketId, should_be_assigned: bool) {
         loop {
             let groups = self.metadata().index_groups();

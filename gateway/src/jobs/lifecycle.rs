@@ -3,11 +3,11 @@
 //!
 //! Each group is scanned once a day. The scan starts at midnight, since objects expire only at
 //! midnight. The group stores the scan's progress, so another gateway can resume the scan. If two
-//! gateways scan the same group, they waste reads but do no harm, because each removal is
-//! conditional on the entry being unchanged.
+//! gateways scan the same group, they waste reads but do no harm: a version is removed only if it
+//! has not changed since it was scanned.
 //!
-//! Expiry uses cluster time and never a gateway's clock. While cluster time is unknown, nothing
-//! expires.
+//! Expiry uses cluster time, which the metadata service keeps, and never a gateway's clock. While
+//! cluster time is unknown, nothing expires.
 
 mod removal;
 mod round;
@@ -34,9 +34,9 @@ use tokio::time::{Instant, sleep};
 const POLLS_PER_DAY: u32 = 50;
 const POLL_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(60));
-/// Any gateway may take over a scan that has made no progress for a day divided by this number,
-/// clamped to `TAKEOVER_TIMEOUT_RANGE`. Takeover is needed because the assigned gateway may not run
-/// lifecycle scans at all.
+/// Any gateway may take over a scan that has made no progress for the takeover timeout. That
+/// timeout is the day length divided by this number, clamped to `TAKEOVER_TIMEOUT_RANGE`. Takeover
+/// is needed because the assigned gateway may not run lifecycle scans at all.
 const TAKEOVER_DAY_DIVISOR: u32 = 24;
 const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) =
     (Duration::from_secs(2), Duration::from_secs(900));
@@ -183,7 +183,7 @@ impl LifecycleScanner {
             .scaled()
     }
 
-    /// Returns the first bucket with enabled rules whose id is at least `min_id`.
+    /// Returns the first bucket, starting at `min_id`, that has an enabled lifecycle rule.
     fn next_bucket_with_rules(&self, min_id: BucketId) -> Option<BucketWithRules> {
         let config = self.gateway.metadata().config();
         let buckets = config.buckets_with_document(tenfour_ops::lifecycle::DOCUMENT_NAME);

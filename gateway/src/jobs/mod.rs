@@ -1,7 +1,7 @@
-//! Background jobs: lifecycle expiration, repacking, restriping, metadata backups, event delivery,
-//! replication, imports, and encryption in place.
+//! Background jobs: lifecycle expiration, repacking (compaction of small-object packs), restriping,
+//! metadata backups, event delivery, replication, imports, and encryption in place.
 //!
-//! `assignment` assigns each metadata group's work to one live gateway.
+//! The `assignment` module gives each metadata group's work to one live gateway.
 
 mod assignment;
 pub(crate) mod backup;

@@ -47,12 +47,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent object reads.
 const CONCURRENT_READS_MAX: usize = 16;
 
-/// Repacking runs only while more than 1/N of the total capacity is free. The same fraction applies
-/// to single disks in `node/src/repair/spread.rs`: below it, a disk accepts no shards that could be
-/// placed elsewhere.
+/// Repacking runs only while more than 1/N of the total capacity is free.
+/// `node/src/repair/spread.rs` applies the same threshold to each disk: a disk with less free space
+/// accepts no shards that could be placed elsewhere.
 const MIN_FREE_DIVISOR: u64 = 16;
 
-/// Repacks small objects until dropped.
+/// Handle to the background repacking task, which stops when this is dropped.
 pub struct Repacker(JoinHandle<()>);
 
 impl Drop for Repacker {
@@ -78,7 +78,7 @@ enum RepackError {
     Changed,
 }
 
-/// Authorizes the cluster's own access to one bucket.
+/// Authorizer for background jobs. Allows any access to this bucket, as long as the bucket exists.
 pub(super) struct InternalAccess(pub(super) BucketId);
 
 impl Authorize for InternalAccess {
@@ -91,8 +91,8 @@ impl Authorize for InternalAccess {
 }
 
 impl Gateway {
-    /// Starts daily repacking of the groups assigned to this gateway. `backup_interval` is the
-    /// interval of automatic metadata backups, or zero if they are disabled.
+    /// Starts daily repacking of the metadata groups assigned to this gateway. `backup_interval` is
+    /// the interval of automatic metadata backups, or zero if they are disabled.
     pub fn start_repacking(&self, backup_interval: Duration) -> Repacker {
         let (gateway, day_length) = (self.clone(), self.shared.lifecycle_day_length);
         Repacker(tokio::spawn(async move {
@@ -116,10 +116,12 @@ impl Gateway {
         }))
     }
 
-    /// Whether this gateway may move the group's objects to other stripes. The group must be
-    /// assigned to this gateway. Moving is also not allowed if a backup exists but automatic
-    /// backups are disabled: that backup may never be superseded, and would point to the old, freed
-    /// locations even for unchanged objects.
+    /// Whether this gateway may move the metadata group's objects to other stripes. The group must
+    /// be assigned to this gateway.
+    ///
+    /// Moving is not allowed if a metadata backup exists but automatic backups are disabled. That
+    /// backup may never be superseded, and it would point to freed locations even for objects that
+    /// no client has changed.
     pub(super) async fn may_move_objects(
         &self,
         group: MetaGroupId,
@@ -129,7 +131,8 @@ impl Gateway {
             && (has_automatic_backups || self.backups().await?.newest().is_none()))
     }
 
-    /// Repacks the group if it is assigned to this gateway.
+    /// Repacks the metadata group if the feature level supports repacking and `may_move_objects`
+    /// allows it.
     async fn repack_if_assigned(
         &self,
         group: MetaGroupId,
@@ -193,8 +196,8 @@ impl Gateway {
         }
     }
 
-    /// Whether at most `1 / free_divisor` of the capacity is free. The remaining space is then left
-    /// for client writes.
+    /// Whether at most `1 / free_divisor` of the cluster's capacity is free. Background jobs then
+    /// leave the remaining space to client writes.
     pub(super) async fn is_nearly_full(&self, free_divisor: u64) -> Result<bool, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Status).await? {
             ClusterResponse::Status(status) => Ok(is_nearly_full(&status, free_divisor)),
@@ -280,8 +283,8 @@ impl Gateway {
         if !unfilled_bytes.is_empty() {
             return Err(RepackError::Changed);
         }
-        // Check the object's checksum, so that data corrupted in memory since the read verified it
-        // is not written to the new stripe.
+        // The read verified the data, but it could have been corrupted in memory since. Check the
+        // object's checksum before writing to the new stripe.
         let checksum = opened_object
             .manifest
             .checksums

@@ -1,4 +1,4 @@
-//! Runs replication, which `tenfour_remote` implements, in this gateway.
+//! Connects the gateway to bucket replication, which `tenfour_remote` implements.
 
 use crate::gateway::Gateway;
 use std::sync::Arc;

@@ -1,12 +1,13 @@
-//! Rewrites objects whose stripes are wider (have more data shards) than the cluster's current
-//! stripe shape. Such stripes do not tolerate the configured number of node failures. They occur
-//! after an upgrade, after the cluster has shrunk, or after the configured tolerance was raised.
+//! Restriping rewrites objects whose stripes are wider (have more data shards) than the cluster's
+//! current stripe shape (erasure-coding layout). Such stripes do not tolerate the configured number
+//! of node failures. They occur after an upgrade, after the cluster has shrunk, or after the
+//! configured tolerance was raised.
 //!
 //! The gateway assigned to a metadata group scans the group's object versions. It copies each
-//! object, or each part, into new stripes, and one command then points the version at the copy.
-//! Clients see no change. An interrupted copy leaves only garbage, and it is safe for two gateways
-//! to restripe the same group. SSE-C objects are not restriped: ciphertext is bound to its stripe,
-//! and the gateway lacks the key to re-encrypt it.
+//! object, or each part, into new stripes. One metadata command then points the version at the new
+//! stripes. Clients see no change. An interrupted copy leaves only garbage, and it is safe for two
+//! gateways to restripe the same group. SSE-C objects are not restriped: ciphertext is bound to its
+//! stripe, and the gateway lacks the key to re-encrypt it.
 
 use super::assignment::unexpected_response;
 use super::repack::InternalAccess;
@@ -39,11 +40,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// If a pass restriped or failed on any version, the next pass starts after a day divided by this
-/// number; otherwise after a full day. The next pass retries the failures, and covers uploads that
-/// were in progress.
+/// The next pass over a metadata group normally starts after a day. If a pass restriped a version
+/// or failed to, that delay is divided by this number. The next pass retries the failures, and
+/// covers uploads that were in progress.
 const RETRY_DAY_DIVISOR: u32 = 24;
-/// Number of stripe rows that one `CountShapes` command adds to the group's counts by shape.
+/// A metadata group keeps a count of its stripes for each shape. One `CountShapes` command adds
+/// this many existing stripes to those counts.
 const ROWS_PER_COUNT_COMMAND: u32 = 512;
 /// Versions listed per query.
 const VERSIONS_PER_PAGE: u32 = 128;
@@ -54,7 +56,7 @@ const CONCURRENT_SMALL_COPIES_MAX: usize = 16;
 /// threshold.
 const MIN_FREE_DIVISOR: u64 = 5;
 
-/// Restripes objects until dropped.
+/// Handle to the background restriping task, which stops when this is dropped.
 pub struct Restriper(JoinHandle<()>);
 
 impl Drop for Restriper {
@@ -109,8 +111,9 @@ struct RestripeUnit {
 }
 
 impl Gateway {
-    /// Starts restriping the groups assigned to this gateway whenever they need it.
-    /// `backup_interval` is the interval of automatic metadata backups, or zero if there are none.
+    /// Starts restriping the metadata groups assigned to this gateway whenever they need it.
+    /// `backup_interval` is the interval of automatic metadata backups, or zero if they are
+    /// disabled.
     pub fn start_restriping(&self, backup_interval: Duration) -> Restriper {
         let gateway = self.clone();
         Restriper(tokio::spawn(async move {
@@ -136,9 +139,9 @@ impl Gateway {
         }))
     }
 
-    /// Restripes the group if a pass is due and the group's counts of stripes by shape show some
-    /// that are too wide. `next_pass_at` is `None` on the first call for a shape, which makes the
-    /// group finish counting first.
+    /// Restripes the metadata group if a pass is due and the group has stripes wider than `shape`.
+    /// On the first call for a shape, `next_pass_at` is `None`, and the group first finishes
+    /// counting its stripes.
     async fn restripe_if_due(
         &self,
         group: MetaGroupId,
@@ -192,10 +195,9 @@ impl Gateway {
         }
     }
 
-    /// Sends `CountShapes` commands until the group has counted all its stripes. The `Shapes` query
-    /// already succeeds when only a few rows are left, because it counts those on the fly. One more
-    /// command is therefore sent after the query first succeeds, so that the stored counts are
-    /// complete.
+    /// Sends `CountShapes` commands until the metadata group has counted all its stripes. The
+    /// `Shapes` query succeeds slightly early, because it counts the last few stripes on the fly.
+    /// So one more command is sent after the query first succeeds, to complete the stored counts.
     async fn finish_counting_shapes(
         &self,
         group: MetaGroupId,
@@ -514,7 +516,8 @@ fn is_cluster_stable(map: &ClusterMap) -> bool {
         && map.healthy_group_count() == map.groups.len()
 }
 
-/// An object's data, to be rewritten and encrypted with the object's existing data key, if any.
+/// An object's data as the source of a rewrite. An encrypted object is re-encrypted with its
+/// existing data key.
 struct CopySource {
     relay: RelaySource,
     data_key: Option<DataKey>,

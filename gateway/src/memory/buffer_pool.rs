@@ -37,9 +37,9 @@ impl BufferPool {
         }
     }
 
-    /// Returns an empty buffer with room for `bytes` bytes. A request for more than `buffer_bytes`,
-    /// or for less than three quarters of it, gets an unpooled buffer of the exact size, so that a
-    /// small, long-lived result does not occupy a whole pooled buffer.
+    /// Returns an empty buffer with a capacity of at least `bytes`. If `bytes` exceeds
+    /// `buffer_bytes`, or is less than three quarters of it, the buffer is unpooled and has the
+    /// exact size. A small, long-lived result thus does not occupy a whole pooled buffer.
     pub(crate) fn take(&self, bytes: usize) -> PooledBuffer {
         let is_poolable = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
         let idle_buffer = is_poolable

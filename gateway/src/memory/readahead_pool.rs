@@ -1,6 +1,7 @@
-//! Holds readers' buffered data while their clients consume what was already delivered. Under
-//! memory pressure the oldest entry is evicted, and its reader fetches the data again when the
-//! client resumes. Slow or paused clients therefore cannot starve other requests of memory.
+//! Holds the data that GET requests (readers) have read ahead, while their clients consume what was
+//! already sent. Under memory pressure the oldest entry is evicted, and its reader fetches the data
+//! again when the client resumes. Slow or paused clients therefore cannot starve other requests of
+//! memory.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -9,18 +10,18 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::Instant;
 
-/// Minimum age of an entry before it can be evicted. Otherwise active readers would gather the same
+/// Minimum age of an entry before it can be evicted. Otherwise active readers would fetch the same
 /// stripe repeatedly.
 const MIN_AGE_BEFORE_EVICTION: Duration = Duration::from_secs(1);
 
-/// Buffered data that a reader can gather again.
+/// Buffered data that a reader can fetch again.
 pub(crate) trait Readahead: Send + 'static {
     /// Returns the approximate number of bytes that the data occupies in the registered memory
     /// pool.
     fn bytes(&self) -> usize;
 }
 
-/// The time at which an entry was gathered, and a unique sequence number.
+/// The time at which an entry's data was fetched, and a unique sequence number.
 type EntryKey = (Instant, u64);
 
 pub(crate) struct ReadaheadPool {
@@ -34,7 +35,6 @@ struct Entries {
     entries_by_age: BTreeMap<EntryKey, Arc<dyn Evictable>>,
 }
 
-/// An entry that can be evicted.
 trait Evictable: Send + Sync {
     /// Drops the data, and returns its size in bytes.
     fn reclaim(&self) -> usize;

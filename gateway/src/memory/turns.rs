@@ -1,15 +1,16 @@
 //! A lock that serves users round-robin (stochastic fair queueing).
 //!
-//! Each user is hashed to a *flow*, so two users may share a flow. A request first takes the lock
-//! of its flow, and only then queues for the shared lock. The shared queue thus holds one request
-//! per flow, no matter how many requests a user sends. Small requests use a separate lock per flow,
-//! so they do not queue behind the same user's large requests.
+//! Each user is hashed to a *flow* (one of a fixed number of queues), so two users may share a
+//! flow. A request first takes the lock of its flow, and only then queues for the shared lock. Each
+//! flow lock thus admits one request to the shared queue, no matter how many requests a user sends.
+//! A flow has separate locks for small and large requests, so a user's small requests do not queue
+//! behind the large ones.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use tokio::sync::{Mutex, MutexGuard};
 
 const FLOW_COUNT: usize = 256;
-/// Largest request that counts as small.
+/// A request that needs at most this much memory counts as small.
 const SMALL_BYTES_MAX: usize = 2 << 20;
 
 /// Identifies a user for fair queueing, as a hash bucket of the account name. The gateway's own

@@ -35,10 +35,12 @@ struct NodeCredits {
     link_state: ConnectionState,
     /// Number of slots that the node granted on its last connection.
     slot_count: usize,
-    /// The free slots, as slot number and remote memory address, used in FIFO order. Nodes that run
-    /// an older release revoke access to a slot that is unused for 7 days, and close the connection
-    /// if the slot is then written to. Rotating through the slots prevents this, as long as every
-    /// slot gets written within those 7 days.
+    /// The free slots, as slot number and remote memory address.
+    ///
+    /// Slots are used in FIFO order for the sake of nodes that run an older release. Those nodes
+    /// revoke access to a slot that is unused for 7 days, and close the connection if the slot is
+    /// then written to. Rotating through the slots prevents this, as long as every slot gets
+    /// written within those 7 days.
     free_slots: VecDeque<(u16, Remote)>,
 }
 
@@ -115,7 +117,6 @@ impl Credits {
             .map_or(0, |node_credits| node_credits.slot_count)
     }
 
-    /// Registers a new connection and its slots.
     pub(super) fn open(self: &Arc<Self>, link: Arc<Link>, slots: &[Remote]) {
         let free_slots = slots
             .iter()

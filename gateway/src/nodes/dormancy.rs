@@ -1,8 +1,8 @@
-//! Dormant nodes, which are connected only on demand: in a large cluster, a gateway connects only
-//! to the nodes that it uses.
+//! Tracks dormant nodes, which are connected only on demand. In a large cluster, a gateway connects
+//! only to the nodes that it uses. In a small cluster all nodes stay connected.
 //!
-//! Each connection costs memory on the gateway, and staging slots on the node that other gateways
-//! cannot use. In a small cluster all nodes stay connected.
+//! Each connection costs memory on the gateway. It also reserves staging slots (buffers for
+//! incoming shards) on the node, which other gateways then cannot use.
 //!
 //! Invariant: a dormant node counts as responsive, so placement and reads do not avoid it.
 //! Acquiring staging slots or reading a shard wakes the node (starts a connection). The node counts

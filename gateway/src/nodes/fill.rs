@@ -23,7 +23,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum interval between refreshes. A disk that rejects a write as full triggers an early
 /// refresh.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Fill levels are measured in units: a disk's capacity is this many.
+/// Fill levels are measured in *fill units*. One unit is a disk's capacity divided by this number.
 const FILL_UNITS: u64 = 64;
 /// Number of fill units by which a disk may exceed the cluster average before it is avoided.
 const TOLERATED_EXCESS_UNITS: u64 = 2;
@@ -102,7 +102,7 @@ pub(super) async fn refresh_fill_periodically(nodes: Nodes, metadata: Metadata) 
 }
 
 /// Fetches the fill levels. If the cluster's feature level does not support the `DiskStatuses`
-/// query yet, uses the full cluster status, which is much larger.
+/// query yet, falls back to the `Status` query, whose response is much larger.
 async fn fetch_disk_fill(metadata: &Metadata) -> Option<DiskFill> {
     let is_supported: bool =
         CLUSTER_QUERY_COUNTS.level_of(&ClusterQuery::DiskStatuses) <= metadata.level();

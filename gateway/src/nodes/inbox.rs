@@ -51,7 +51,8 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Waits until `min_responses` responses or an urgent one have arrived, and takes them all.
+    /// Waits until `min_responses` responses have arrived, or one urgent response has. Takes all
+    /// responses that have arrived.
     pub(crate) async fn take(&self, min_responses: usize) -> Vec<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();

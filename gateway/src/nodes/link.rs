@@ -1,5 +1,7 @@
-//! A live connection to a node: tracks requests in flight and delivers their responses. A store
-//! writes a shard to the node, and a fetch reads part of one.
+//! A `Link` is a live connection to a storage node. It tracks requests in flight and passes their
+//! responses to the callers. A *store* writes a shard to the node, and a *fetch* reads part of one.
+//! A *delivery* makes the node write a chunk directly into a client's memory. The caller gives each
+//! of these requests a *tag*, which is returned with the response.
 //!
 //! A request stays registered until its response arrives, even if the caller has given up, because
 //! the request owns memory that the node may still write to. If the node's access to that memory
@@ -109,7 +111,6 @@ struct PendingRequest {
     _completion: Option<Completion<()>>,
 }
 
-/// The recipient of a response.
 pub(crate) enum Waiter {
     /// A fetch, with its destination memory.
     Fetch {
@@ -141,7 +142,8 @@ pub(super) enum ResponseLatency {
 }
 
 impl Link {
-    /// `slot_count` is the number of staging slots that the node granted.
+    /// `slot_count` is the number of staging slots (buffers for incoming shards) that the node
+    /// granted.
     pub(super) fn new(node: NodeId, connection: Connection, slot_count: usize) -> Self {
         let state = RequestTable {
             stores_by_slot: HashMap::new(),
@@ -191,8 +193,8 @@ impl Link {
         &self.connection
     }
 
-    /// Reports whether the node or its disks have requests that got no response within `threshold`.
-    /// Stores count only if `include_stores` is set.
+    /// Reports whether the node or any of its disks is late, that is, has a request with no
+    /// response within `threshold`. Stores count only if `include_stores` is set.
     pub(super) fn lateness(&self, threshold: Duration, include_stores: bool) -> Lateness {
         self.state
             .lock()
@@ -252,8 +254,8 @@ impl Link {
             Some(Err(_)) => NodeError::Disconnected,
             None => NodeError::Busy,
         };
-        // If the entry is gone, the connection has just failed and the error is already in the
-        // inbox. Return `Ok` then, so that it is not reported twice.
+        // If the pending store is no longer in the table, the connection has just failed and the
+        // error is already in the inbox. Return `Ok` then, so that the error is not reported twice.
         let mut state = self.state.lock();
         state
             .lateness_tracker
@@ -337,8 +339,9 @@ impl Link {
         })
     }
 
-    /// Grants the node write access to `buffer`. The grant has no deadline: a disk may hang for any
-    /// length of time, and the node writes the data once the disk recovers.
+    /// Grants the node write access to the first `bytes` bytes of `buffer`. The grant has no
+    /// deadline: a disk may hang for any length of time, and the node writes the data once the disk
+    /// recovers.
     fn grant_write(&self, buffer: Buffer, bytes: usize) -> Result<Grant, NodeError> {
         let grant = self
             .connection
@@ -373,7 +376,7 @@ impl Link {
             }
         });
         if result.is_err() {
-            // No response will clear the flag.
+            // The probe was not sent, so no response will clear the flag.
             self.state.lock().is_probe_outstanding = false;
         }
     }
@@ -429,7 +432,7 @@ impl Link {
         }
     }
 
-    /// Delivers the result of the store that used staging slot `slot`.
+    /// Passes the result of a store to its inbox. `slot` identifies the store by its staging slot.
     pub(super) fn complete_store(
         &self,
         slot: u16,
@@ -460,7 +463,7 @@ impl Link {
         ResponseLatency::Store(store.sent_at.elapsed())
     }
 
-    /// Delivers the response to the request with this id.
+    /// Passes a response to the recipient of its request.
     pub(super) fn complete_request(&self, request_id: u32, message: FromNode) -> ResponseLatency {
         let pending_request = {
             let mut state = self.state.lock();
@@ -503,8 +506,8 @@ impl Link {
                     _ => None,
                 };
                 inbox.deliver(FetchManyResponse { tag, result }, false);
-                // Batched and single fetches share the disks' queues, so they share one hedge
-                // delay.
+                // Report this as a fetch latency. Batched and single fetches share the disks'
+                // queues, so one latency estimate (the hedge delay) covers both.
                 return ResponseLatency::Fetch(sent_at.elapsed());
             }
             // The caller may have stopped waiting.
@@ -518,7 +521,7 @@ impl Link {
     }
 
     /// Fault injection: releases a fetch and its memory before the node has responded. Tests enable
-    /// this deliberate bug to check that it is detected.
+    /// this deliberate bug to check that they detect it.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
         let is_matching_fetch = |pending: &mut PendingRequest| match &pending.waiter {
             Waiter::Fetch {

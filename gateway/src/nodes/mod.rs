@@ -1,9 +1,11 @@
-//! This gateway's view of the storage nodes. Maintains one connection per node in the background,
-//! holds the credits for the nodes' staging slots, and tracks which nodes are currently
-//! disconnected, late (overdue with responses) or full.
+//! This gateway's view of the storage nodes. Maintains one connection (`Link`) per node in the
+//! background, and tracks which nodes are disconnected, late (overdue with responses) or full. Also
+//! holds the *credits*: the rights to write to the nodes' staging slots (buffers for incoming
+//! shards).
 //!
 //! This view is independent of the cluster map: a node that the map shows as up is unavailable to
-//! this gateway while there is no connection. Shard placement is not decided here.
+//! this gateway while there is no connection. In a large cluster, an unused node is *dormant*: it
+//! is connected only on demand. Shard placement is not decided here.
 
 mod credits;
 mod dormancy;
@@ -45,7 +47,8 @@ use tenfour_types::{ClusterId, DiskId, Epoch, NodeId, Scaled, ShardIndex, Stripe
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
-/// Interval at which the map is polled for added or removed nodes, and late nodes are probed.
+/// Interval at which the cluster map is polled for added or removed nodes, and late nodes are
+/// probed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long requests share a cached health view in a large cluster. Without the cache, each request
 /// would lock every connection, of which there may be a thousand.
@@ -118,8 +121,8 @@ pub(crate) struct Nodes {
 
 pub(crate) struct NodesState {
     config: NodesConfig,
-    /// Random offset into a node's endpoints of one transport, so that different gateways prefer
-    /// different NICs.
+    /// Random offset that selects among a node's endpoints of the same transport, so that different
+    /// gateways prefer different NICs.
     endpoint_offset: usize,
     domain: Domain,
     credits: Arc<Credits>,
@@ -274,15 +277,16 @@ impl Nodes {
     }
 
     /// Returns the health view for writes. A node counts as late if it has a request outstanding
-    /// and has been silent for twice the hedge delay.
+    /// and has been silent for twice the hedge delay (the time after which a request is also sent
+    /// to another node).
     pub(crate) fn view_for_writing(&self) -> HealthView {
         let late_threshold: Duration = 2 * self.store_hedge_delay().max(self.fetch_hedge_delay());
         self.cached_view(0, || self.compute_view(late_threshold, true))
     }
 
-    /// Returns the health view for choosing a substitute disk during a write. Healthy nodes have
-    /// already acknowledged their shards of that write, so a node counts as late after only half
-    /// the hedge delay.
+    /// Returns the health view for choosing a substitute disk when a shard write fails or is
+    /// overdue. By then, healthy nodes have acknowledged their shards of the stripe, so a node
+    /// counts as late after only half the hedge delay.
     pub(crate) fn view_for_substitutes(&self) -> HealthView {
         self.compute_view(self.store_hedge_delay() / 2, true)
     }
@@ -369,10 +373,10 @@ impl Nodes {
         }
     }
 
-    /// Asks a node to verify its copy of a shard that arrived damaged, since the node may be
-    /// unaware of the damage.
+    /// Asks a node to verify a stored shard that reached this gateway damaged, since the node may
+    /// be unaware of the damage.
     pub(crate) fn request_recheck(&self, node: NodeId, shard: ShardRef) {
-        // Drop the report if the queue is full.
+        // Drop the request if the recheck queue is full.
         let _ = self.shared.recheck_sender.try_send((node, shard));
     }
 

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tenfour_types::DiskId;
 
-/// The kind of an outstanding request. Stores and fetches are tracked separately, since a disk that
-/// hangs in a flush may still serve reads.
+/// The kind of an outstanding request. Stores (shard writes) and fetches (shard reads) are tracked
+/// separately, since a disk that hangs in a flush may still serve reads.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum RequestKind {
     Store(DiskId),
@@ -38,7 +38,8 @@ pub(super) struct Lateness {
 }
 
 impl OutstandingRequests {
-    /// `staging_slot_count` is the number of staging slots that the node granted.
+    /// `staging_slot_count` is the number of staging slots (buffers for incoming shards) that the
+    /// node granted.
     pub(super) fn new(slot_count: usize) -> Self {
         Self {
             staging_slot_count: slot_count,
@@ -84,10 +85,10 @@ impl OutstandingRequests {
         })
     }
 
-    /// Reports which disks have had requests without a response for `threshold`, and whether the
-    /// node itself is late. It is late if it has sent no response at all since an overdue request
-    /// was made, or if overdue stores occupy all its staging slots. Stores count only if
-    /// `include_stores` is set.
+    /// Reports the late disks, and whether the node itself is late. A disk is late if its requests
+    /// have had no response for `threshold`. The node is late if it has sent no response at all
+    /// since an overdue request was made, or if overdue stores occupy all its staging slots. Stores
+    /// count only if `include_stores` is set.
     pub(super) fn lateness(
         &self,
         threshold: Duration,

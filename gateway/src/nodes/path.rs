@@ -24,8 +24,8 @@ const MIN_HEALTHY_LIFETIME: Duration = Duration::from_secs(2);
 /// Timeout of the first attempt at an endpoint, if the same provider has another endpoint to try.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for an endpoint that failed recently, if the last connection used another endpoint of
-/// the same provider. It is short because the node is more likely to come back on that other
-/// endpoint.
+/// the same provider. The timeout is short because the node is more likely to come back on that
+/// other endpoint.
 const RETRY_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of failed endpoints remembered per node.
 const FAILED_ENDPOINTS_MAX: usize = 16;
@@ -65,7 +65,8 @@ pub(super) enum AttemptError {
     SlotListNotReceived,
 }
 
-/// An established connection and the slots that the node granted.
+/// An established connection, and the staging slots (buffers for incoming shards) that the node
+/// granted.
 pub(super) struct NodeConnection {
     pub(super) connection: Connection,
     pub(super) slots: Vec<Remote>,
@@ -73,7 +74,7 @@ pub(super) struct NodeConnection {
     connected_at: Instant,
 }
 
-/// Connection history of one node's endpoints.
+/// Chooses among one node's endpoints, based on their connection history.
 pub(super) struct EndpointSelector {
     node: NodeId,
     /// Selects which of several endpoints of the same provider is preferred.
@@ -142,10 +143,11 @@ impl EndpointSelector {
         Err(last_error)
     }
 
-    /// Orders the endpoints for connection attempts. Endpoints that failed recently come last. An
-    /// endpoint whose established connection broke is in between: after its provider's other
-    /// endpoints, but before less preferred providers. Once a reconnection to it has failed, it
-    /// counts as failed, but is tried first among its provider's failed endpoints.
+    /// Orders the endpoints for connection attempts. Endpoints that failed recently come last.
+    ///
+    /// An endpoint whose established connection broke comes after its provider's other endpoints,
+    /// but before less preferred providers. If a reconnection to it fails too, it counts as failed,
+    /// but comes first among its provider's failed endpoints.
     fn order_by_preference<'a>(&self, usable_endpoints: &'a [Endpoint]) -> Vec<&'a Endpoint> {
         let broken_endpoint = self.recently_broken_endpoint();
         let is_broken = |endpoint: &Endpoint| {
@@ -354,7 +356,8 @@ impl EndpointSelector {
         }
     }
 
-    /// Moves `endpoint` behind the other endpoints of its provider.
+    /// Records that the connection over `endpoint` broke, which moves it behind the other endpoints
+    /// of its provider.
     fn deprioritize(&mut self, endpoint: &Endpoint, reason: String) {
         self.record_failure(endpoint, reason);
         self.last_broken_endpoint = Some(BrokenEndpoint {
@@ -388,7 +391,6 @@ impl EndpointSelector {
         }
     }
 
-    /// Logs the endpoint in use if it has changed.
     fn log_endpoint(&mut self, endpoint: &Endpoint, usable_endpoints: &[Endpoint]) {
         if self.logged_endpoint.replace(endpoint.clone()).as_ref() == Some(endpoint) {
             return;

@@ -1,5 +1,6 @@
-//! Keeps one node connected for as long as it is in the map: connects, dispatches responses and
-//! reconnects. In a large cluster, the node stays connected only while it is in use ([`Dormancy`]).
+//! A `Peer` keeps one storage node connected for as long as the node is in the cluster map. It
+//! connects, dispatches responses and reconnects. In a large cluster, an unused node is *dormant*:
+//! it is disconnected until a request needs it ([`Dormancy`]).
 
 use super::dormancy::{ALWAYS_CONNECTED_NODES_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
@@ -32,8 +33,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks that a connection still responds, and the time allowed for a probe's
 /// response.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum interval between attempts to get more staging slots, as a multiple of
-/// `upgrade_interval`.
+/// Maximum interval between attempts to get more staging slots (the node's buffers for incoming
+/// shards), as a multiple of `PeerContext::upgrade_interval`.
 const SLOT_REQUEST_BACKOFF_MAX: u64 = 16;
 
 pub(super) struct Peer {
@@ -91,12 +92,10 @@ impl Peer {
         self.map_entry.lock().endpoints.clone()
     }
 
-    /// Whether the map shows the node as up.
     pub(super) fn is_up_in_map(&self) -> bool {
         self.map_entry.lock().state == NodeState::Up
     }
 
-    /// Updates the node's map entry.
     pub(super) fn update(&self, node: &Node) {
         let mut current_node = self.map_entry.lock();
         if *current_node != *node {
@@ -376,8 +375,8 @@ async fn drain_and_close(
     node_down_timeout: Duration,
 ) {
     let drain = async {
-        // A writer that got a credit before the connection was replaced may still be about to use
-        // that credit.
+        // A writer may have acquired a credit (the right to write to a staging slot) just before
+        // the connection was replaced. Give it time to use that credit.
         sleep(DRAIN_POLL_INTERVAL).await;
         while !link.is_idle() && !link.is_silent(node_down_timeout) {
             link.probe();

@@ -1,10 +1,10 @@
-//! Asks nodes to verify their copies of shards that arrived damaged. A node does not verify the
-//! blocks that it sends, so without this request it would neither learn of the damage nor repair
-//! it.
+//! When a shard arrives damaged, asks its node to verify the shard on disk. A node does not verify
+//! the blocks that it sends, so without this request it would neither learn of the damage nor
+//! repair it.
 //!
-//! The work is bounded: each node gets one request at a time, which lists each shard once, and
-//! there is a pause after each batch. Reports that do not fit in the queue are dropped; a later
-//! read or scrub finds those shards again.
+//! The work is bounded. Suspect shards are queued, and sent in batches with a pause after each. A
+//! batch makes one request per node, and lists each shard once. Shards that do not fit in the queue
+//! are skipped; a later read or scrub finds them again.
 
 use super::Nodes;
 use futures::future::join_all;
@@ -15,7 +15,7 @@ use tenfour_types::{NodeId, Scaled};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-/// Capacity of the queue, equal to the maximum number of shards in one request.
+/// Capacity of the queue of suspect shards, equal to the maximum number of shards in one request.
 pub(super) const SUSPECT_SHARDS_MAX: usize = 256;
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a node's response, which is used only for logging. A node that takes longer

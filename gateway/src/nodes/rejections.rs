@@ -35,7 +35,6 @@ impl RejectReason {
 pub(super) struct RecentRejections(Mutex<HashMap<DiskId, (RejectReason, Instant)>>);
 
 impl RecentRejections {
-    /// Records a rejection, unless the error is transient.
     pub(super) fn record(&self, disk: DiskId, error: ShardError) {
         let Some(reason) = RejectReason::from_error(error) else {
             return;
@@ -47,7 +46,7 @@ impl RecentRejections {
         }
     }
 
-    /// Returns the unexpired rejections.
+    /// Returns the disks that rejected a shard within `REJECTION_TTL`, with the reasons.
     pub(super) fn unexpired(&self) -> BTreeMap<DiskId, RejectReason> {
         let rejections = self.0.lock();
         let unexpired_rejections = rejections

@@ -1,8 +1,9 @@
-//! A FIFO queue of waiters that each need a set of nodes.
+//! A FIFO queue of waiters, each of which needs resources on a set of storage nodes. A waiter is
+//! identified by its *ticket*, an increasing number that gives its place in the queue.
 //!
 //! Invariant: a waiter is ready only if no earlier waiter needs any of its nodes. Readiness is
-//! checked on every node response, so the cost of the check must depend only on the number of the
-//! waiter's nodes, and not on the length of the queue.
+//! checked on every node response. The cost of that check must therefore depend only on the number
+//! of the waiter's nodes, and not on the length of the queue.
 
 use std::collections::{BTreeSet, HashMap};
 use tenfour_types::NodeId;
@@ -30,8 +31,7 @@ impl<T> Default for WaitQueue<T> {
 }
 
 impl<T> WaitQueue<T> {
-    /// Enqueues a waiter for one or more nodes, and returns its ticket, an increasing number that
-    /// gives its place in the queue.
+    /// Enqueues a waiter for one or more nodes, and returns its ticket.
     pub(super) fn enqueue(&mut self, nodes: &[NodeId], waiter: T) -> u64 {
         self.last_ticket += 1;
         self.tickets_by_node
@@ -55,8 +55,8 @@ impl<T> WaitQueue<T> {
         Some(entry)
     }
 
-    /// Returns the ticket and nodes of the earliest waiter that needs `node`, if it is also the
-    /// earliest for all its other nodes.
+    /// Returns the ticket and nodes of the earliest waiter that needs `node`, provided that no
+    /// earlier waiter needs any of its other nodes.
     pub(super) fn ready_waiter_at(&self, node: NodeId) -> Option<(u64, &[NodeId])> {
         let ticket = self.first_ticket(node)?;
         let nodes = &self.entries.get(&ticket)?.nodes;

@@ -1,15 +1,15 @@
 //! Decides when the next batch of small objects is written. Pure logic, with no clock and no tasks.
 //!
-//! A batch costs about the same regardless of its size: 14 writes, 14 fsyncs and a log entry per
-//! metadata group. A few full batches are therefore better than many small ones.
+//! A batch costs about the same regardless of its size: for each metadata group, 14 shard writes,
+//! 14 fsyncs and a Raft log entry. A few full batches are therefore better than many small ones.
 //!
 //! If no batch is in flight, an object is written immediately. Otherwise the object waits until all
 //! objects of the batch in flight are committed. A batch that takes more than [`LATE_FACTOR`] times
 //! the typical latency no longer delays the next batch.
 //!
 //! The clients of a finished batch tend to send their next objects at the same time. The next batch
-//! therefore waits (lingers) until as many new objects have arrived as the finished batch held, but
-//! no longer than the batch latency divided by [`LINGER_DIVISOR`].
+//! therefore waits (lingers) until as many new objects have arrived as the finished batch held. It
+//! lingers no longer than the batch latency divided by [`LINGER_DIVISOR`].
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,7 +25,6 @@ const INITIAL_LATENCY: Duration = Duration::from_millis(5);
 const LATENCY_SMOOTHING_DIVISOR: u32 = 4;
 
 pub(super) struct BatchTimer {
-    /// Number of batches started.
     started_batch_count: u64,
     /// Sequence number and start time of the newest batch, while it is in flight.
     newest_batch_in_flight: Option<(u64, Instant)>,
@@ -46,8 +45,8 @@ impl Default for BatchTimer {
 }
 
 impl BatchTimer {
-    /// Returns when the `pending_count` objects must be written at the latest, or `None` if they
-    /// should be written now. Ask again when a batch finishes or more objects arrive.
+    /// Returns the deadline for writing the `pending_count` pending objects, or `None` if they
+    /// should be written now. Call this again when a batch finishes or more objects arrive.
     pub(super) fn batch_deadline(&self, pending_count: usize, now: Instant) -> Option<Instant> {
         let deadline = match (self.newest_batch_in_flight, self.linger) {
             (Some((_, started_at)), _) => {

@@ -12,25 +12,27 @@ pub(super) const TINY_BYTES_MAX: usize = 64 << 10;
 /// If all objects are tiny, a shard-aligned layout (each object within one shard) may use up to
 /// this many times the disk space of a contiguous layout.
 const TINY_ALIGNED_SPACE_FACTOR_MAX: usize = 2;
-/// If any object is not tiny, a shard-aligned layout may exceed the size of the objects and their
-/// parity by at most that size divided by this number. For a 10+4 stripe, the total is then 1.5
-/// times the objects' size. More padding would cost more than reading such an object from two
-/// nodes.
+/// If any object is not tiny, a shard-aligned layout may add padding of at most 1/N of the encoded
+/// size (objects plus parity). A 10+4 stripe then takes at most 1.5 times the objects' size. More
+/// padding would cost more than reading such an object from two nodes.
 const LONG_OBJECT_PADDING_DIVISOR: usize = 14;
 
 /// The layout of a shared stripe.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Layout {
     pub(super) geometry: StripeGeometry,
-    /// Each object's range in the stripe's data, in the order of the given lengths.
+    /// Each object's byte range in the stripe's data, in the order in which the objects were passed
+    /// to `plan_layout`.
     pub(super) ranges: Vec<Range<usize>>,
 }
 
-/// Plans the layout of a stripe. A single object gets the one of `shapes` that takes the least disk
-/// space. Several objects are each placed within one shard, so that a GET reads from one node,
-/// provided that this wastes little disk space and takes no more than separate stripes would.
-/// Otherwise they are placed contiguously, and a GET reads from one more node per shard boundary
-/// crossed. Returns `None` if there is no data, or more than fits in a stripe.
+/// Plans the layout of a stripe. Returns `None` if there is no data, or more than fits in a stripe.
+///
+/// A single object gets the shape (number of data shards) from `shapes` that takes the least disk
+/// space. If there are several objects, each is placed within one shard, so that a GET reads from
+/// one node. That layout is used only if it has little padding, and takes no more space than
+/// separate stripes would. Otherwise the objects are placed contiguously, and a GET reads from one
+/// more node per shard boundary crossed.
 pub(super) fn plan_layout(lengths: &[usize], shapes: &RangeInclusive<Shape>) -> Option<Layout> {
     let contiguous_layout = plan_contiguous(lengths, shapes)?;
     if lengths.len() == 1 {

@@ -91,15 +91,15 @@ impl StripePlanner {
         }
     }
 
-    /// Returns whether memory is so scarce that stripes must be cut short, after trying to free
-    /// some by evicting the buffers of paused readers. Always false, with no eviction, once the
-    /// request has `SHORT_STRIPES_MAX` short stripes.
+    /// Tries to free memory by evicting the buffers of paused GET requests. Returns whether memory
+    /// is still so scarce that stripes must be cut short. Once the request has `SHORT_STRIPES_MAX`
+    /// short stripes, evicts nothing and returns false.
     fn must_cut_short_after_evicting(&self, memory: &Memory) -> bool {
         self.short_stripe_count < SHORT_STRIPES_MAX && !memory.try_free_half_of_pool()
     }
 
-    /// Waits until the client sends more data, and returns false. Returns true instead if the grace
-    /// period has passed while memory is scarce: the partly filled stripe must then end now.
+    /// Returns false once the client has sent more data. Returns true if the grace period has
+    /// passed and memory is scarce: the partly filled stripe must then end now.
     pub(super) async fn wait_for_data_or_end_early(
         &self,
         memory: &Memory,

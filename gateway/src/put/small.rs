@@ -1,6 +1,6 @@
 //! **The PUT protocol for small objects** and parts. The data is received and verified before it
-//! enters a stripe, because the stripe is shared with other objects. The steps keep their numbers
-//! from [`super`], but run in a different order.
+//! enters a stripe, because the stripe is shared with other objects. The step numbers are those of
+//! the general PUT protocol in [`super`], but the steps run in a different order.
 
 use super::{DurableData, Source};
 use crate::etag::EtagOptions;
@@ -53,11 +53,11 @@ impl Gateway {
             .measure(self.packer.write(group, small_object).wait());
         let packed_object = trace::with_span("write stripe", write_future).await?;
 
-        // The caller runs step 7, which commits the stripe row and this object's manifest, with its
-        // precondition, in one command. The stripe's other objects commit separately. The first
-        // commit inserts the row, and each commit adds its object's size to the stripe's live
-        // bytes. The bytes of a rejected object remain as garbage. After a crash, each committed
-        // object is complete, and the row exists if any object was committed.
+        // The caller runs step 7: one command checks the precondition, and commits the stripe's
+        // metadata row and this object's manifest. The stripe's other objects commit separately.
+        // The first commit inserts the row, and each commit adds its object's size to the stripe's
+        // live bytes. The bytes of a rejected object remain as garbage. After a crash, each
+        // committed object is complete, and the row exists if any object was committed.
         let PackedObject {
             ticket,
             row,

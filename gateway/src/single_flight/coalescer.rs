@@ -29,7 +29,7 @@ pub(super) struct Coalescer<K: Hash + Eq, A> {
     entries: Mutex<HashMap<Arc<K>, KeyState<K, A>>>,
 }
 
-/// Resolves to `None` if the query failed.
+/// A future for the response to a shared query. Resolves to `None` if the query failed.
 type SharedResponse<A> = Shared<BoxFuture<'static, Option<A>>>;
 
 /// The queries in flight for one key, and the shared query that will be sent next.

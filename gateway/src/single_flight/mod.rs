@@ -1,5 +1,5 @@
-//! Request coalescing: concurrent identical requests share one metadata query and one read from the
-//! nodes, so a thousand readers of an object cost about as much as a few.
+//! Request coalescing (single flight): concurrent identical requests share one metadata query and
+//! one read from the nodes, so a thousand readers of an object cost about as much as a few.
 //!
 //! Invariant: one request's cancellation or failure never makes another request fail. If a request
 //! is cancelled, the remaining requests continue the shared work. If a shared attempt fails, each
@@ -40,7 +40,8 @@ struct LookupKey {
 }
 
 impl Hash for LookupKey {
-    /// Hashes only part of the query; different versions of one object are distinguished by `Eq`.
+    /// Hashes only part of the query. Queries for different versions of one object have the same
+    /// hash, and `Eq` tells them apart.
     fn hash<H: Hasher>(&self, state: &mut H) {
         match &self.query {
             IndexQuery::Object { bucket, key, range } => (bucket, key, range).hash(state),
@@ -109,8 +110,8 @@ impl SingleFlight {
         Ok(response)
     }
 
-    /// Like [`Gather::start`](crate::gather::Gather::start), but shared with concurrent reads of
-    /// the same range of the stripe.
+    /// Starts reading a range of a stripe, like [`Gather::start`](crate::gather::Gather::start),
+    /// but shares the read with concurrent readers of the same range.
     pub(crate) async fn read(
         &self,
         shared: &Arc<Shared>,

@@ -29,7 +29,6 @@ type ReadFuture = BoxFuture<'static, GatherResult>;
 /// A stripe read that may be shared with other readers. Any waiting reader can poll it.
 pub(crate) struct SharedRead {
     read_future: future::Shared<ReadFuture>,
-    /// Whether another reader started this read.
     started_by_other_reader: bool,
     /// Set if this reader may retry the read after a failure. A shared read can fail for reasons
     /// that do not apply to this reader. For example, the timeout may have started when another
@@ -51,10 +50,11 @@ struct ReadSpec {
 }
 
 impl SharedRead {
-    /// Joins an in-flight read of the same range, or creates a new read. If
-    /// `may_wait_for_resources` is true, a new read starts when it is first awaited. Otherwise it
-    /// is a read-ahead: it starts now, and `None` is returned if that would require waiting for
-    /// memory or connections.
+    /// Joins an in-flight read of the same range, or creates a new read.
+    ///
+    /// If `may_wait_for_resources` is true, a new read starts when it is first awaited. Otherwise
+    /// the read is a read-ahead, and starts now. Returns `None` if a read-ahead would have to wait
+    /// for memory or connections.
     pub(super) async fn start(
         in_flight_reads: &Arc<InFlightReads>,
         shared: &Arc<Shared>,
@@ -91,8 +91,9 @@ impl SharedRead {
                 started_gather => started_gather,
             },
         };
-        // Keep the spec of a read-ahead, so that this reader can retry it. The read may time out
-        // before this reader awaits it, if another reader joins, starts the timer and disconnects.
+        // Keep the spec of a read-ahead, so that this reader can retry it. Another reader may join
+        // the read-ahead, start its timeout by awaiting it, and then disconnect. The read may then
+        // time out before this reader awaits it.
         let retry_spec = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
             retry_spec,
@@ -100,7 +101,6 @@ impl SharedRead {
         }))
     }
 
-    /// Whether another reader started this read.
     pub(super) fn was_started_by_other_reader(&self) -> bool {
         self.started_by_other_reader
     }
@@ -150,8 +150,9 @@ impl ReadSpec {
             .and_then(WeakShared::upgrade)
     }
 
-    /// Creates a read and registers it, so that other readers can join it. If `started_gather` is
-    /// set, the read continues that `Gather` instead of starting a new one.
+    /// Creates a read and registers it, so that other readers can join it. A `Gather` fetches the
+    /// shards from the nodes. If `started_gather` is set, the read continues that one instead of
+    /// starting a new one.
     fn start(self, started_gather: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
         let (shared, registration) = (

@@ -9,9 +9,9 @@ use tenfour_types::record::shard_digest;
 use tenfour_types::{StripeId, StripeRow};
 use tokio::task::yield_now;
 
-/// Bytes of each shard encoded per step; a multiple of the block size. The 14 chunks of one step
-/// together exceed a core's private cache, so the codec uses non-temporal stores, just as it would
-/// for a whole stripe.
+/// Bytes of each shard encoded per step; a multiple of the checksum block size. The 14 chunks of
+/// one step together exceed a core's private cache, so the codec uses non-temporal stores, just as
+/// it would for a whole stripe.
 const CHUNK_BYTES: usize = 256 << 10;
 
 type StripeChecksums = Box<[BlockSums; TOTAL_SHARDS]>;

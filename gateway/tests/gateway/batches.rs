@@ -1,4 +1,5 @@
-//! `get_many`, `put_many` and `?bundle` against an in-process cluster.
+//! Tests the batch operations against an in-process cluster: the client's `get_many` and
+//! `put_many`, and the S3 extension `?bundle`, which returns many objects as a tar archive.
 
 use crate::support::client::TestRequest;
 use crate::support::harness::{Cluster, pattern};
@@ -76,7 +77,8 @@ impl Fixture {
             .await;
     }
 
-    /// Lets the reader read the keys that match `key_pattern` under `condition`.
+    /// Sets a bucket policy that lets the user `reader` read the keys that match `key_pattern`, if
+    /// `condition` holds.
     async fn allow_reads(&self, key_pattern: &str, condition: Option<Value>) {
         let mut statement = json!({
             "Effect": "Allow",
@@ -119,7 +121,8 @@ async fn put_objects(client: &Client, objects: &[(String, Vec<u8>)], options: &P
     }
 }
 
-/// Returns the data or error code of each item, and the number of bytes that did not fit.
+/// Reads `items` into a buffer of `capacity` bytes. Returns the data or error code of each item,
+/// and the number of bytes that did not fit.
 async fn get_items(
     client: &Client,
     items: &[GetItem],

@@ -1,4 +1,5 @@
-//! `tenfour admin encrypt`: versions are encrypted in place, and clients see no other change.
+//! Tests `tenfour admin encrypt`: object versions are encrypted in place, and clients see no other
+//! change.
 
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::serve;
@@ -120,8 +121,9 @@ impl EncryptionFixture {
         (snapshot, is_encrypted)
     }
 
-    /// Encrypts the bucket. Checks that the objects are then encrypted but otherwise unchanged, and
-    /// that the subresources are unchanged.
+    /// Encrypts the bucket. Checks that the objects are then encrypted but otherwise unchanged.
+    /// Also checks that GET requests for `subresource_paths` (such as `?acl`) return the same
+    /// responses as before.
     async fn encrypt_and_compare(
         &self,
         bucket: &str,
@@ -376,8 +378,8 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
     let (gateway, key) = (&fixture.gateway, ObjectKey::new("k").unwrap());
     put(gateway, "k", pattern(1, 300_000)).await.unwrap();
     let opened_object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-    // A reader sends this query when it needs more of the object's segments, or resumes after a
-    // pause.
+    // A reader sends this query when it needs more of the object's segments (the locations of its
+    // data in stripes), or when it resumes after a pause.
     let query_segments = async || {
         let (version, range) = (opened_object.manifest.version, (0, u64::MAX));
         let make_query = |bucket: &AuthorizedBucket| {

@@ -1,5 +1,5 @@
-//! Event delivery to NATS and Kafka when the broker denies access, hangs, throttles, or changes its
-//! partitions. Both brokers are mocks.
+//! Tests event delivery to NATS and Kafka when the broker denies access, hangs, throttles, or
+//! changes its partitions. Both brokers are mocks.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use parking_lot::Mutex;
@@ -48,7 +48,7 @@ impl Producer {
         Self(EventTargets::new(&config).unwrap())
     }
 
-    /// Sends an event whose key and body are both the string `event`.
+    /// Sends an event whose key and body are both `event`.
     async fn send(&self, event: &str) -> Result<(), SendError> {
         self.0.send("t", event, event.to_owned().into()).await
     }
@@ -64,8 +64,8 @@ struct MockNats {
     /// clients publish.
     jetstream_ack: &'static str,
     published_payloads: Vec<String>,
-    /// Incrementing this makes the server close each existing connection as stale when its next
-    /// command arrives.
+    /// Incrementing this marks all existing connections as stale. The server closes a stale
+    /// connection when its next command arrives.
     connection_generation: u32,
 }
 

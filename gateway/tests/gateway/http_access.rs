@@ -1,4 +1,5 @@
-//! Access control, tested through two gateways of a real cluster.
+//! Tests access control through two gateways of a real cluster, by running `s3_access.py` against
+//! them.
 
 use crate::support::front::bind_http;
 use crate::support::harness::Cluster;

@@ -175,7 +175,7 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
     assert!(!is_draining(&*cluster.push_latest_map_to_nodes().await, 3));
 
     // Even with the permission, a drain without `force` is rejected with a warning about its cost.
-    // It succeeds with `force`.
+    // With `force`, the drain succeeds.
     set_alices_only_allowed_action(address, "tenfour:UpdateCluster").await;
     assert_eq!(
         admin_request_expecting_error(address, ALICE, "GET", "cluster", "")

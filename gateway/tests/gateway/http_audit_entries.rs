@@ -1,5 +1,5 @@
-//! Tests that the audit log names every object that a request touches, and records the request
-//! under its operation's main IAM action.
+//! Tests that the audit log names every object that a request touches. Also tests that a request
+//! that needs several permissions is logged under the IAM action of the operation itself.
 
 use crate::support::client::TestRequest;
 use crate::support::model::Model;

@@ -26,7 +26,8 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
     response
 }
 
-/// Runs the Python S3 client tests. They are slow, so they run only if `S3_CLIENTS` is set.
+/// Runs the tests in `s3_clients.py`. They are slow, so they run only if the environment variable
+/// `S3_CLIENTS` is set. Its value selects the tests.
 async fn run_python_clients(address: SocketAddr) {
     let Ok(filter) = std::env::var("S3_CLIENTS") else {
         return;
@@ -127,7 +128,8 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
 async fn paused_downloads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // The memory pool holds only two full stripes, plus the gateway's spare buffers.
+    // The memory pool holds only two full stripes, plus the few buffers that the gateway reserves
+    // at startup.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
@@ -162,9 +164,9 @@ async fn paused_downloads_release_memory_and_complete() {
 async fn stalled_uploads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // The memory pool holds only two full stripes, plus the gateway's spare buffers.
-    // `memory_timeout` is much shorter than the time for which a client may stall, so other
-    // requests fail unless the stalled uploads release their memory.
+    // The memory pool holds only two full stripes, plus the few buffers that the gateway reserves
+    // at startup. `memory_timeout` is much shorter than the time for which a client may stall.
+    // Other requests therefore fail unless the stalled uploads release their memory.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;

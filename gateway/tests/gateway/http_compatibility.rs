@@ -1,5 +1,5 @@
-//! Compatibility tests against a real cluster. They cover requests as real clients send them, and
-//! every header and XML element in botocore's S3 model.
+//! S3 compatibility tests against a real cluster. They cover requests as real clients send them,
+//! and every header and XML element in botocore's description of the S3 API (its service model).
 
 use crate::support::front::bind_http;
 use crate::support::harness::Cluster;

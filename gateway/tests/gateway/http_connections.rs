@@ -1,4 +1,5 @@
-//! Connection handling of the HTTP front end: binding, the connection limit, and shutdown.
+//! Tests the connection handling of the HTTP front end: binding, the connection limit, and
+//! shutdown.
 
 use crate::support::client::{TestRequest, send};
 use crate::support::model::Model;
@@ -15,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Starts a server with a connection limit, then occupies one connection with an unfinished upload.
-/// To complete the upload, send `extra_bytes` more body bytes and then call `finish_upload`.
+/// To complete the upload, send `extra_bytes` more bytes of the body and then call `finish_upload`.
 async fn start_server_with_pending_upload(
     max_connections: usize,
     extra_bytes: usize,

@@ -1,5 +1,5 @@
-//! Tests the console's listener: sign-in, and the content security policies of the console's pages
-//! and of stored objects.
+//! Tests the web console's listener: sign-in, and the content security policies of the console's
+//! pages and of stored objects.
 
 use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::model::Model;
@@ -253,7 +253,7 @@ async fn audit_endpoint_lists_recent_requests_only_with_permission() {
     server.stop().await;
 }
 
-/// An identity provider that records token requests, and accepts all of them.
+/// An OpenID Connect provider that records token requests, and accepts all of them.
 #[derive(Default)]
 struct MockIdentityProvider {
     url: String,
@@ -368,8 +368,8 @@ async fn sign_in_works_with_identity_provider() {
         .unwrap()
         .clone_from(&authorization_params["nonce"]);
 
-    // A callback that reports an error, or whose cookie, state or issuer does not match the sign-in
-    // attempt, fails without a token request.
+    // A callback must fail if it reports an error, or if its cookie, state or issuer does not match
+    // the sign-in attempt. In those cases the console must not request a token.
     let callback_path = format!(
         "/-/console/sign-in/done?code=c0de&state={}",
         authorization_params["state"]

@@ -1,5 +1,5 @@
-//! Tests encryption at rest as clients see it, against a real cluster and against the in-memory
-//! `Model` backend, which stores each object's encryption attributes.
+//! Tests encryption at rest as clients see it. Some tests use a real cluster. The others use the
+//! in-memory `Model` backend, which stores each object's encryption attributes.
 
 use crate::native_cluster::buffer_with;
 use crate::support::client::{TestRequest, TestResponse};
@@ -30,8 +30,8 @@ const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CHECKSUM_MODE: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
 
-/// This constant and the next three are keyring entries for the default KMS key, one for each
-/// state.
+/// The `KEY_*` constants are keyring entries (JSON documents) for the default KMS key, one for each
+/// state of the key.
 const KEY_ENABLED: &str = r#"{"id":"default"}"#;
 const KEY_DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
 const KEY_PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;

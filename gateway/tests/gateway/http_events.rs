@@ -397,7 +397,7 @@ async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
         "InvalidArgument"
     );
 
-    // Each iteration has one (prefix filter, matching key) pair for each webhook. The key is
+    // Each row has two (prefix filter, matching key) pairs, one for each webhook. The key is
     // URL-encoded, as it appears in events.
     for filters_and_keys in [
         [("year%3D2026/", "year%3D2026/a"), ("day=1/", "day%3D1/a")],

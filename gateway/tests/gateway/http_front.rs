@@ -366,8 +366,9 @@ async fn bucket_delete_stops_aborting_uploads_once_one_completes() {
 #[tokio::test]
 async fn upload_listing_terminates_for_any_key() {
     let server = server_with_bucket().await;
-    // To skip a common prefix, the listing resumes from an internal marker that should sort after
-    // all keys with that prefix. The third key (two U+10FFFF characters) sorts after that marker.
+    // To skip a common prefix, the listing resumes from an internal key marker that is meant to
+    // sort after all keys with that prefix. The third key, which ends in two U+10FFFF characters,
+    // sorts after that marker. The listing must still terminate.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
         let create_response = TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
             .send(server.address)

@@ -322,8 +322,8 @@ async fn bucket_is_taken_from_subdomain() {
     let missing_bucket_response =
         send_to_host(&server, "typo.s3.example.com", "GET", "/?list-type=2", b"").await;
     assert_eq!(missing_bucket_response.code(), "NoSuchBucket");
-    // Virtual-hosted-style object requests must not trigger a configuration refresh. The mock's
-    // refresh fails from here on, and the requests still succeed.
+    // Virtual-hosted-style object requests must not trigger a configuration refresh. Make the mock
+    // backend fail every refresh, and check that the requests still succeed.
     server.model.metadata_down.store(true, Ordering::Relaxed);
     assert_eq!(
         send_to_host(&server, bucket_host, "PUT", "/photo.jpg", b"x")
@@ -339,7 +339,7 @@ async fn bucket_is_taken_from_subdomain() {
     );
     server.model.metadata_down.store(false, Ordering::Relaxed);
     // With a configured domain, a bucket named `s3` does not make `s3.example.com` look like a
-    // bucket's host name.
+    // virtual-hosted-style host name.
     TestRequest::new("PUT", "/s3", BOB)
         .send(server.address)
         .await;
@@ -378,8 +378,9 @@ async fn bucket_named_like_gateway_host_can_be_deleted_but_not_created_through_t
             .status,
         StatusCode::OK
     );
-    // A bucket named `gw1` makes `gw1.store.lan` look like a bucket's host name. Its creation was
-    // rejected above, but it can still be created through another of the gateway's host names.
+    // A bucket named `gw1` makes `gw1.store.lan` look like a virtual-hosted-style host name.
+    // Creating the bucket through that host was rejected above, but it can still be created through
+    // another of the gateway's host names.
     assert_eq!(
         send_to_host(&server, "localhost:9000", "PUT", "/gw1", b"")
             .await

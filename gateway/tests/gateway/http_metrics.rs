@@ -1,4 +1,4 @@
-//! Request metrics and trace sampling.
+//! Tests the HTTP front end's request metrics and trace sampling.
 
 use crate::support::client::TestRequest;
 use crate::support::model::Model;

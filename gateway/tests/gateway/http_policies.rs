@@ -1,5 +1,5 @@
-//! Tests that condition keys, principals and required permissions match Amazon's documentation,
-//! over HTTP and RDMA.
+//! Tests that access policies behave as Amazon documents them, over HTTP and RDMA. Covers condition
+//! keys, principals, and the permissions that each operation requires.
 
 use crate::native_front::{self, ALICE, PROVIDERS};
 use crate::support::client::TestRequest;
@@ -21,8 +21,8 @@ use tenfour_s3::HttpConfig;
 use tenfour_types::native::Precondition;
 use tenfour_types::{BucketName, Headers, Level};
 
-/// Stores a policy that denies an action on a bucket's objects. It bypasses validation, so that
-/// tests can store invalid policies, as earlier releases could.
+/// Stores a bucket policy that denies an action on the bucket's objects. This function skips
+/// validation, so that tests can store the invalid policies that earlier releases accepted.
 async fn set_deny_policy(
     model: &Model,
     bucket: &str,

@@ -98,8 +98,9 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
         sources,
         ["203.0.113.9", "192.0.2.1", "127.0.0.1", "203.0.113.9"]
     );
-    // If the proxies are not configured as terminating TLS, the request counts as insecure. In the
-    // case after that, the peer is not a trusted proxy, so its forwarding headers are ignored.
+    // First case: the proxy is not configured as terminating TLS, so the request counts as
+    // insecure. Second case: the peer is not a trusted proxy, so its forwarding headers are
+    // ignored.
     let (statuses, sources) = get_via_proxies(
         TrustedProxies::new(&["127.0.0.1"], false).unwrap(),
         &forwarding_headers[..1],

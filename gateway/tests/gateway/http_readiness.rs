@@ -31,8 +31,9 @@ async fn probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
     (response.status, response.text())
 }
 
-/// Polls the readiness probe until it fails with a message that contains `not_ready_reason` or, if `not_ready_reason`
-/// is `None`, until it succeeds. The health probe must succeed throughout.
+/// Polls the readiness probe until it fails with a message that contains `not_ready_reason`. If
+/// `not_ready_reason` is `None`, polls until the probe succeeds. The health probe must succeed
+/// throughout.
 async fn wait_for_readiness(address: SocketAddr, not_ready_reason: Option<&str>) {
     let started_at = Instant::now();
     loop {
@@ -69,7 +70,7 @@ async fn readiness_probe_reports_why_gateway_cannot_serve() {
     cluster.stop_node(2).await;
     wait_for_readiness(address, Some("only 1 of 3 nodes are reachable")).await;
     // With three nodes, stripes have 8 data and 4 parity shards, so any two nodes hold the 8 shards
-    // that are needed.
+    // that a read needs.
     cluster.start_node(1).await;
     wait_for_readiness(address, None).await;
     cluster.stop_metadata().await;

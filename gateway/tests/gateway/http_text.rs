@@ -1,4 +1,5 @@
-//! Tests of text stored in object headers: non-ASCII values, and large numbers of metadata entries.
+//! Tests text that is stored in object headers: non-ASCII values, and large numbers of metadata
+//! entries.
 
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::{ALICE, ModelServer};

@@ -58,7 +58,8 @@ impl HttpGateway {
     }
 }
 
-/// Returns whether boto3 is installed. `./check` installs it; without it, the test is skipped.
+/// Returns whether boto3 is installed. The repository's `./check` script installs it. Without
+/// boto3, the test that needs it is skipped.
 fn has_boto3() -> bool {
     Command::new("python3")
         .args(["-c", "import boto3"])
@@ -99,8 +100,9 @@ async fn versioning_matches_s3_for_boto3() {
     http_gateway.stop().await;
 }
 
-/// Gateways cache bucket settings, and learn of a change from the next metadata response. Each
-/// check uses a new bucket, so that the second gateway's cache is stale for it.
+/// Gateways cache bucket settings, and learn of a change only from their next metadata response.
+/// Each check below uses a new bucket, so that the second gateway still has that bucket cached as
+/// unversioned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_that_cached_bucket_as_unversioned_handles_versions_correctly() {
     let cluster = Cluster::start(14, 1).await;

@@ -1,5 +1,5 @@
-//! Tests XML parsing and escaping, the decoding of copy sources, and the verification of client
-//! checksums.
+//! Tests XML parsing and escaping, the decoding of the `x-amz-copy-source` header, and the
+//! verification of client checksums.
 
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::{ALICE, ModelServer};
@@ -52,8 +52,8 @@ fn percent_decode(text: &str) -> String {
 }
 
 /// Extracts the object keys from a response as an XML 1.0 parser would, or returns that parser's
-/// error. With `allows_illegal_char_references`, character references may also name characters that XML 1.0
-/// forbids.
+/// error. If `allows_illegal_char_references` is set, a reference such as `&#x1;` is accepted even
+/// though XML 1.0 forbids the character.
 fn parse_keys(xml: &str, allows_illegal_char_references: bool) -> Result<Vec<String>, String> {
     let check_character = |character: char| match character {
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(character),
@@ -440,8 +440,8 @@ async fn checksums_of_all_kinds_are_verified() {
             "BadDigest",
             "{algorithm}"
         );
-        // These requests carry no object data, so a checksum header of this algorithm cannot be
-        // verified and must be rejected.
+        // CopyObject, CompleteMultipartUpload and CreateMultipartUpload carry no object data. The
+        // gateway cannot verify this checksum header for them, so it must reject them.
         let copy_request =
             TestRequest::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
         let complete_request = TestRequest::new(

@@ -191,8 +191,8 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
         })
         .await;
 
-    // Set the cluster time a year ahead of the real clock, so that it advances only when the test
-    // sets it.
+    // The cluster time never moves backwards. Set it a year ahead of the real clock, so that only
+    // this test advances it.
     let day_ms = DAY_LENGTH.as_millis() as u64;
     let midnight_ms = (tenfour_ops::now_ms() + 31_536_000_000) / day_ms * day_ms;
     cluster

@@ -1,6 +1,6 @@
-//! Integration tests of the gateway. The data path is tested against real nodes and metadata
-//! replicas. The HTTP and RDMA front ends are tested against both a real cluster and an in-memory
-//! reference backend (`Model`).
+//! Integration tests of the gateway. The data path is tested against real storage nodes and
+//! metadata replicas. The HTTP and RDMA front ends are tested against both a real cluster and an
+//! in-memory reference backend (`Model`).
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

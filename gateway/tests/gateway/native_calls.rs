@@ -1,5 +1,5 @@
-//! Tests native client calls over RDMA against the in-memory `Model` backend: connection loss,
-//! gateway shutdown, and writes whose outcome is unknown.
+//! Tests the native (RDMA) client against the in-memory `Model` backend: connection loss, gateway
+//! shutdown, and writes whose outcome is unknown.
 
 use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, store};
 use crate::support::rdma_front::{self, RdmaTestServer, eventually};
@@ -111,8 +111,8 @@ async fn reads_survive_connection_loss() {
     rdma_server.stop().await;
 }
 
-/// New requests fail over to the second gateway. A request that is already in progress stays on the
-/// stopping gateway until the client disconnects.
+/// While the first gateway shuts down, new requests fail over to the second gateway. A request that
+/// is already in progress stays on the first gateway until the client disconnects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_fails_over_from_stopping_gateway() {
     use std::sync::atomic::Ordering::Relaxed;
@@ -217,13 +217,13 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     assert_eq!(model.put_count.load(Relaxed), 3);
-    // A conflict on the first attempt is a definite failure.
+    // If the precondition fails on the first attempt, the PUT has definitely failed.
     let conflict_error = client
         .put_object("photos", "b", &body, &put_options(Precondition::Absent))
         .await
         .unwrap_err();
     assert_eq!(conflict_error.code(), Some("PreconditionFailed"));
-    // An unconditional delete is not retried either.
+    // Like an unconditional PUT, an unconditional delete is not retried.
     model.hang_next_write.store(true, Relaxed);
     let result = client
         .delete_object("photos", "a", &Precondition::None)

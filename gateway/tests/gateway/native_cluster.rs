@@ -1,5 +1,5 @@
-//! Tests the native client over RDMA against an in-process gateway, nodes and metadata replicas,
-//! and reads the same objects over HTTP.
+//! Tests the native client over RDMA against an in-process gateway, storage nodes and metadata
+//! replicas. The tests also read the same objects over HTTP.
 
 use crate::support::client::TestRequest;
 use crate::support::front::bind_http;
@@ -303,8 +303,8 @@ async fn caller_provided_buffers_work_with_a_small_client_pool() {
     fixture.stop().await;
 }
 
-/// Returns the number of buffer pool bytes that a newly started gateway reserves. An idle gateway
-/// that uses more has leaked memory.
+/// Returns how many bytes of its buffer pool a newly started gateway reserves. An idle gateway that
+/// uses more has leaked memory.
 async fn baseline_reserved_bytes(fixture: &ClusterFixture) -> usize {
     let new_gateway = fixture.cluster.gateway().await;
     let reserved_bytes = fixture.cluster.gateway_config().pool_bytes - new_gateway.free_bytes();
@@ -503,7 +503,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
     ];
     let [client, tcp_client] = &clients;
     let empty_body = buffer_with(client, b"").await;
-    // Use long keys, so that a listing spans many messages.
+    // Use long keys, so that a listing spans many RDMA protocol messages.
     let keys: Vec<String> = (0..300)
         .map(|number| format!("list/{number:04}/{}", "k".repeat(700)))
         .collect();

@@ -114,9 +114,8 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             b"hello"
         );
 
-        // Store objects of several sizes: small enough to be sent inline with the request, small
-        // enough to share a stripe, and large enough for a stripe of their own. Then store a
-        // multipart object.
+        // Cover each way of storing an object: sent inline with the request, packed into a stripe
+        // with other objects, and written to a stripe of its own. Then store a multipart object.
         for length in [0, 1000, 70_000, 1 << 20] {
             let content = buffer_with(&client, &bytes[..length]).await;
             client

@@ -1,9 +1,9 @@
-//! Tests direct reads, in which nodes write object data straight into the client's buffer, against
-//! an in-process gateway, nodes and metadata replica.
+//! Tests direct reads, in which storage nodes write object data straight into the client's buffer.
+//! The gateway, the nodes and a metadata replica run in this process.
 //!
-//! If a node is slow to connect or to deliver a chunk, as can happen on a loaded machine, the
-//! gateway sends that chunk itself. These tests therefore default to a very long hedge delay, and
-//! repeat any read whose byte counters must match exactly.
+//! If a node does not deliver its chunk within the hedge delay, the gateway sends that chunk
+//! itself. This can happen on a loaded machine. The tests therefore default to a very long hedge
+//! delay, and repeat any read whose byte counters must match exactly.
 
 use crate::native_cluster::buffer_with;
 use crate::support::harness::{Cluster, pattern, put};
@@ -27,7 +27,7 @@ use tenfour_types::{DiskId, Wire as _};
 use tokio::time::{sleep, timeout};
 
 const MIB: usize = 1 << 20;
-/// Two full stripes, and a short one whose last shard has padding.
+/// Fills two stripes and part of a third. The last shard of the third stripe is padded.
 const OBJECT_BYTES: usize = 21 * MIB + 12_345;
 const UNWRITTEN_BYTE: u8 = 0xa5;
 
@@ -148,7 +148,7 @@ impl Fixture {
         .await;
     }
 
-    /// Returns the node that holds the object's first bytes.
+    /// Returns the id of the node that holds the object's first bytes.
     async fn node_with_first_shard(&self) -> u32 {
         let client = self.client(Provider::Shm).await;
         let read_counts = || self.cluster.disks.values().map(FaultyDisk::read_count);
@@ -196,8 +196,8 @@ async fn assert_nodes_deliver_all_ranges(fixture: &Fixture, provider: Provider) 
     }
 }
 
-/// Asserts that a node cannot write to the client's buffer if its disk responds after the gateway
-/// has given up on it and the call has returned.
+/// Asserts that a slow node cannot write to the client's buffer after the GET has returned. The
+/// node's disk is delayed until after the gateway has given up on the node.
 async fn assert_late_node_cannot_write(fixture: &Fixture, provider: Provider) {
     let (client, late_node) = (
         fixture.client(provider).await,
@@ -226,8 +226,8 @@ fn use_short_hedge_delays(config: &mut GatewayConfig) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_deliver_exactly_the_requested_bytes() {
-    // The second `window_bytes` is not a multiple of the shard size, so some shards are split
-    // between two windows.
+    // `window_bytes` limits the bytes that nodes may have in flight to one client. The second value
+    // is not a multiple of the shard size, so some shards are split between two windows.
     for (node_count, window_bytes) in [(14, 32 << 20), (3, 1_500_000)] {
         let configure =
             |config: &mut GatewayConfig| config.direct_reads.window_bytes = window_bytes;

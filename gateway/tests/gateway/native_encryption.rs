@@ -1,5 +1,5 @@
-//! Tests wire encryption of the native protocol (S3 over RDMA), mostly over TCP: what an attacker
-//! between the client and the gateway can read or do.
+//! Tests wire encryption of the native protocol (S3 over RDMA), mostly over TCP. The tests check
+//! what an attacker between the client and the gateway can read or do.
 
 #[path = "../../../rdma/tests/rdma/recorder.rs"]
 mod recorder;
@@ -82,8 +82,8 @@ async fn customer_key_forces_encryption_on_loopback() {
         ..single_attempt_config(Endpoint::Tcp(recorder.address), Auto)
     });
     let client = client.await.unwrap();
-    // Cover both ways in which a customer key travels: the PUT writes it into a request slot, and
-    // the HEAD sends it in a message.
+    // Cover both ways in which a customer key travels. The PUT writes it into a request slot (a
+    // buffer in the gateway's memory), and the HEAD sends it in a message.
     store(&client, "k", b"hello").await.unwrap();
     client
         .head_object("photos", "k", &GetOptions::default())

@@ -642,8 +642,9 @@ async fn users_cannot_access_each_others_objects_or_memory() {
     assert_users_are_isolated(&PROVIDERS).await;
 }
 
-/// Asserts that RDMA WRITEs to a request slot's address with random remote keys are denied. Each
-/// attempt logs in first, because the gateway exposes no memory to a client before its login.
+/// Asserts that the gateway denies an RDMA WRITE that has a request slot's address but a random
+/// remote key. Each attempt logs in first, because the gateway exposes no memory to a client before
+/// its login.
 async fn assert_random_remote_keys_denied(providers: &[Provider], attempt_count: usize) {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
         config.max_connections = 400;
@@ -708,8 +709,8 @@ async fn hundred_thousand_random_remote_keys_grant_no_access() {
 
 type ConfigChange = fn(&mut tenfour_metadata_client::api::Config);
 
-/// Applies `change` to the configuration, and returns the time until Alice's sessions receive a
-/// closing notice.
+/// Applies `change` to the cluster configuration. Returns the time until all of Alice's sessions
+/// have received a `Closing` message.
 async fn measure_time_to_disconnect(change: ConfigChange) -> Duration {
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
@@ -825,9 +826,8 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             ),
             "{reply:?}"
         );
-        // Send an inline PUT without writing its declared body. Only an RDMA WRITE with immediate
-        // notifies the gateway. Direct it at the slot's unused end, so that the body stays
-        // unwritten.
+        // Send an inline PUT, but leave its declared body unwritten. The gateway processes a slot
+        // only after an RDMA WRITE with immediate, so aim that WRITE at the slot's unused end.
         let slot = raw_client.welcome.slots[0].remote;
         let contents = build_slot_contents(
             &mut raw_client,

@@ -1,6 +1,6 @@
-//! Tests the native client's object handles and one-sided reads, against an in-process cluster. For
-//! one-sided reads, the gateway loads a copy of the object into its memory, and the client reads
-//! that copy directly.
+//! Tests the native client's object handles, against an in-process cluster. A handle pins one
+//! version of an object for repeated reads. For one-sided reads, the gateway loads a copy of the
+//! object into its memory, and the client reads that copy without sending requests.
 
 use crate::support::client::TestRequest;
 use crate::support::front::bind_http;
@@ -25,7 +25,8 @@ use tokio::time::{sleep, timeout};
 const ROOT: (&str, &str) = ("root", "secret");
 const ALICE: (&str, &str) = ("alice", "alice-secret");
 const MIB: usize = 1 << 20;
-/// Provider, whether one-sided reads are requested, and the resulting read mode.
+/// Each case holds the transport, whether one-sided reads are requested, and the expected read
+/// mode.
 const READ_MODE_CASES: [(Provider, bool, ReadMode); 4] = [
     (Provider::Shm, true, ReadMode::Mapped),
     (Provider::Tcp, true, ReadMode::RdmaRead),
@@ -116,8 +117,8 @@ impl Fixture {
         assert!(response.status.is_success(), "{}", response.text());
     }
 
-    /// Lets Alice read the keys that match `resource`. `condition` is either empty or a `Condition`
-    /// member of the policy statement, with a leading comma.
+    /// Sets a bucket policy that lets Alice read the keys that match `resource`. `condition` is
+    /// either empty, or a comma followed by the statement's `Condition` member.
     async fn allow_alice(&self, resource: &str, condition: &str) {
         let policy = format!(
             r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Action":"s3:GetObject",
@@ -381,8 +382,8 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
         .collect();
     assert_eq!(codes, [Some("NoSuchKey"), None, Some("TooManyHandles")]);
 
-    // Root's in-memory copy is larger than the one that Alice needs, so the gateway evicts it to
-    // load hers.
+    // The gateway has no memory for both in-memory copies. It evicts the root user's copy, which is
+    // larger, to load Alice's.
     let alice = fixture.server.client(Provider::Shm, ALICE).await;
     let alices_handle = open(&alice, "small", true).await;
     assert_eq!(alices_handle.mode(), ReadMode::Mapped);
@@ -401,7 +402,8 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
     );
     assert_eq!(fixture.handle_counter(|counters| &counters.evictions), 1);
 
-    // Once Alice's memory is free, reading root's handle makes the gateway load its copy again.
+    // Closing Alice's handle frees her in-memory copy. Reads through the root user's handle then
+    // make the gateway reload the evicted copy.
     alices_handle.close().await;
     assert_handle_reads_content(&large_handle, &large_content).await;
     let read_until_reloaded = async {
@@ -455,7 +457,8 @@ async fn handles_without_one_sided_reads_never_return_another_version() {
     fixture.put_pattern("key", 4, 5000).await;
     client.disconnect().await;
     assert_handle_reads_content(&handle, &content).await;
-    // Alice may read only current versions.
+    // Alice may read only current versions, so she cannot reopen her replaced version after a
+    // disconnect.
     alice.disconnect().await;
     assert_eq!(read_error_code(&alices_handle).await, "StaleHandle");
 

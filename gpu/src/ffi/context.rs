@@ -1,7 +1,8 @@
-//! A device's primary context, shared by the whole process, and the kernels loaded into it.
+//! A GPU's primary CUDA context, which the whole process shares, and the kernels loaded into it.
 //!
-//! The bundled PTX supports compute capability 8.0 (sm_80) and later. If the driver rejects the
-//! PTX, the CUDA source is compiled at run time, provided that NVRTC is installed.
+//! The kernels are bundled as PTX, which supports compute capability 8.0 (sm_80) and later. If the
+//! driver rejects the PTX, the CUDA source is compiled at run time, provided that NVRTC is
+//! installed.
 //!
 //! Invariant: a context outlives everything that was created in it.
 

@@ -1,5 +1,5 @@
-//! Implements [`Device`] with CUDA. Each lane has its own CUDA stream, so that the copies and
-//! kernels of different batches overlap.
+//! Implements [`Device`] with CUDA. A *lane* runs one batch of stripes at a time. Each lane has its
+//! own CUDA stream, so that the copies and kernels of different batches overlap.
 
 use std::sync::Arc;
 
@@ -18,7 +18,8 @@ pub(crate) struct CudaDevice {
     registrations: Registrations,
 }
 
-/// Host and device memory for a stripe: ten sources, followed by the output shards.
+/// A *slot*: host and device memory for one stripe. It holds ten source shards, followed by the
+/// output shards.
 #[derive(Debug)]
 pub(crate) struct CudaSlot {
     host_memory: PinnedMemory,
@@ -129,8 +130,9 @@ impl Device for CudaDevice {
     }
 }
 
-/// Copies a job's sources to the device. Adjacent staged shards share one transfer, and each
-/// registered shard gets its own.
+/// Copies a job's source shards to the device. A source is either *staged* in the slot's host
+/// memory, or lies in the caller's *registered* (pinned) memory. Adjacent staged shards share one
+/// transfer, and each registered shard gets its own.
 fn copy_sources_to_device(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> {
     let Job {
         work,

@@ -1,4 +1,5 @@
-//! Memory that the CUDA driver manages: pinned, registered and device memory.
+//! Memory that the CUDA driver manages: pinned host memory that the driver allocates, existing host
+//! memory that is registered with the driver, and device (GPU) memory.
 //!
 //! Invariant: each allocation is freed once, after its last use. Memory that a hung device may
 //! still use is leaked instead.
@@ -60,8 +61,8 @@ impl Deref for PinnedMemory {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the allocation holds `bytes` initialised bytes and lives as long as `self`. The
-        // device writes to the memory only while a running batch owns this value.
+        // SAFETY: the whole allocation is initialised, and lives as long as `self`. The device
+        // writes to the memory only while a running batch of GPU jobs owns this value.
         unsafe { slice::from_raw_parts(self.start.as_ptr(), self.bytes) }
     }
 }
@@ -203,11 +204,11 @@ impl DeviceMemory {
         self.bytes
     }
 
-    /// Copies the host bytes `from` to the start of the device memory, and waits for the copy.
+    /// Copies host bytes to the start of the device memory, and waits for the copy.
     pub fn write(&mut self, from: &[u8]) -> Result<(), DeviceError> {
         self.check_capacity_and_make_current(from.len())?;
-        // SAFETY: both ranges stay valid for `from.len()` bytes until the wait below returns, and
-        // the wait succeeds only after the copy has completed. After a failure, the driver may
+        // SAFETY: both ranges stay valid for the length of the copy until the wait below returns,
+        // and the wait succeeds only after the copy has completed. After a failure, the driver may
         // still read the caller's memory, which is harmless.
         unsafe {
             self.stream
@@ -235,8 +236,8 @@ impl DeviceMemory {
         }
     }
 
-    /// Computes the parity of the stripes at the start of the memory; `stripes` is their count.
-    /// Blocks the calling thread until the kernel finishes or times out.
+    /// Computes the parity of the given number of stripes at the start of this memory. Blocks the
+    /// calling thread until the kernel finishes or times out.
     pub fn encode(&mut self, stripes: usize, shard_bytes: usize) -> Result<(), DeviceError> {
         self.launch(stripes, shard_bytes, &Work::encode())?;
         self.finish()

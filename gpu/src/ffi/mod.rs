@@ -1,8 +1,8 @@
-//! Safe wrappers for the CUDA driver, and a host build of the kernels for tests that run without a
-//! driver.
+//! Safe wrappers for the CUDA driver. For tests that run without a driver, there is also a build of
+//! the GPU kernels for the CPU.
 //!
 //! `unsafe` is allowed here because the driver is a C library that takes raw host and device
-//! addresses. It is loaded at run time.
+//! addresses. The library is loaded at run time.
 //!
 //! Invariant: memory passed to the driver is freed only after the driver has finished with it. If
 //! it is unknown whether the driver has finished, the memory is leaked.

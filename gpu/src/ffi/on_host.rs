@@ -1,5 +1,5 @@
-//! A [`Device`] for tests that runs `kernel/code.cu` on the CPU, compiled by the local C++
-//! compiler.
+//! A [`Device`] for tests that runs the CUDA kernels of `kernel/code.cu` on the CPU. The local C++
+//! compiler builds them.
 //!
 //! The kernels are compiled on first use, so that building the crate does not need a C++ compiler.
 //! If there is no compiler, the tests fail when the environment variable `CI` is set, and are
@@ -103,7 +103,8 @@ impl HostDevice {
     }
 }
 
-/// Host memory that serves as both the host and the device buffer of a slot.
+/// The buffer for one stripe (a *slot*). One host allocation serves as both its host memory and its
+/// device memory.
 #[derive(Debug)]
 pub(crate) struct HostSlot {
     pub(crate) memory: Vec<u8>,

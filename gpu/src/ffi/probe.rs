@@ -1,4 +1,4 @@
-//! Detects the driver, its version and its devices, without creating a context.
+//! Detects the CUDA driver, its version and its devices, without creating a CUDA context.
 //!
 //! Invariant: except for the two `*_is_present` checks, this module's functions may be called only
 //! after [`driver_is_present`] has returned `true`. The CUDA bindings panic if the driver's library

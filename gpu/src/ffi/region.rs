@@ -1,8 +1,8 @@
 //! Access to CUDA device memory that the application has allocated, such as a training job's
 //! tensors. A *region* ([`CudaRegion`]) is a validated range of such memory.
 //!
-//! Addresses are validated with the driver: memory that is not on a device, was freed, or is
-//! shorter than claimed is rejected. This module never accesses device memory from the CPU.
+//! Addresses are validated with the driver. A range is rejected if it is not on a device, was
+//! freed, or is shorter than claimed. This module never accesses device memory from the CPU.
 //!
 //! Invariant: a region keeps its memory's owner ([`CudaMemory`]) alive, and never accesses anything
 //! outside that memory. Memory that a hung device may still write to is never released.
@@ -28,10 +28,11 @@ use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::digest::{SUBTREE_BYTES, finish_digest, subtree_count};
 use crate::selector::STARTUP_TIMEOUT;
 
-/// Polling interval while waiting for an application's stream, which may have seconds of work
+/// Polling interval while waiting for an application's CUDA stream, which may have seconds of work
 /// queued.
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
-/// Size of the kernels' vector loads. Memory must be aligned to this size.
+/// Size of the vector loads in the GPU's BLAKE3 kernels. Memory that they hash must be aligned to
+/// this size.
 const VECTOR_BYTES: u64 = 16;
 
 /// Owns memory on a CUDA device, and keeps it allocated.
@@ -107,9 +108,9 @@ impl From<DeviceError> for NotShared {
     }
 }
 
-/// Creates [`CudaRegion`]s, and caches each device's context, streams and staging buffers for them.
-/// A device's context is released once this cache and all of the device's regions have been
-/// dropped.
+/// Creates [`CudaRegion`]s. Caches each device's context, streams and staging buffers, which all
+/// regions on that device share. A device's context is released once this cache and all of the
+/// device's regions have been dropped.
 #[derive(Default)]
 pub struct CudaDevices {
     workers: Mutex<Vec<(i32, Arc<DeviceWorker>)>>,
@@ -160,7 +161,8 @@ impl CudaDevices {
     }
 }
 
-/// Device memory exported for other drivers.
+/// Device memory that is exported as a Linux DMA-BUF, so that the drivers of other devices can
+/// access it.
 #[derive(Debug)]
 pub struct DmaBuf {
     /// The DMA-BUF file descriptor.
@@ -195,7 +197,7 @@ impl CudaRegion {
         self.memory.is_writable()
     }
 
-    /// Copies the region's bytes, starting at `offset`, into the host buffer `into`.
+    /// Fills a host buffer with the region's bytes, starting at `offset`.
     pub fn read(&self, offset: usize, into: &mut [u8]) -> Result<(), PointerError> {
         let source_address =
             self.checked_range_address(offset..offset.saturating_add(into.len()))?;
@@ -222,8 +224,8 @@ impl CudaRegion {
     }
 
     /// Exports the memory as a DMA-BUF, so that another device, such as a network card, can access
-    /// it directly. Fails if the memory cannot be exported, or if the BLAKE3 kernels cannot run on
-    /// it.
+    /// it directly. Fails if the memory cannot be exported. Also fails if [`CudaRegion::blake3`]
+    /// could not hash the memory on the device.
     pub fn share(&self) -> Result<DmaBuf, NotShared> {
         let not_shared_error = |reason: &str| Err(NotShared(reason.to_owned()));
         if self.info.is_managed {

@@ -1,8 +1,9 @@
-//! Copies between device and host memory, and hashes device memory. Each concurrent caller gets a
-//! lane, which is a CUDA stream with its own host and device buffers.
+//! Copies between GPU (device) memory and host memory, and computes BLAKE3 hashes of device memory.
+//! Each concurrent caller gets a *lane*, which is a CUDA stream with its own host and device
+//! buffers.
 //!
 //! Invariant: a caller's slice is never passed to the driver, so a hung device cannot write to the
-//! caller's host memory.
+//! caller's host memory. All data goes through the lane's staging buffer instead.
 
 use std::ffi::c_void;
 use std::sync::{Arc, OnceLock};
@@ -73,9 +74,9 @@ struct ChainingValueBuffer {
 impl ChainingValueBuffer {
     /// `context` must be current on the calling thread.
     fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
-        // The buffer has two parts: one for the chaining values of the BLAKE3 chunks, and one of
-        // half that size for their parents' values. Each higher tree level reads one part and
-        // writes the other.
+        // The buffer has two parts. The first holds the chaining values of the BLAKE3 chunks (the
+        // tree's leaves). The second is half as large, and holds the values of their parents. Each
+        // higher tree level reads one part and writes the other.
         let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * CHAINING_VALUE_BYTES;
         // SAFETY: a context is current.
         let start = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
@@ -150,8 +151,8 @@ impl DeviceWorker {
         self.with_lane(|lane| {
             for (chunk_index, chunk) in destination.chunks_mut(STAGING_BYTES).enumerate() {
                 let chunk_address = source_address + (chunk_index * STAGING_BYTES) as u64;
-                // SAFETY: the staging buffer fits the largest chunk, and lives until the copy
-                // completes.
+                // SAFETY: the staging buffer is at least as large as `chunk`, and lives until the
+                // copy completes.
                 unsafe {
                     lane.stream.copy_to_host(
                         lane.staging.as_mut_ptr(),
@@ -269,9 +270,9 @@ impl DeviceWorker {
             .map_err(Clone::clone)
     }
 
-    /// Runs `work` with an idle or a new lane. If `work` times out, or fails and its queued
-    /// operations do not complete, the lane is leaked, because the device may still use its
-    /// buffers.
+    /// Runs `work` with an idle or a new lane. The lane is leaked if the device may still use its
+    /// buffers. That is the case if `work` times out, or if it fails and its queued operations then
+    /// do not complete.
     fn with_lane<T>(
         &self,
         work: impl FnOnce(&mut Lane) -> Result<T, DeviceError>,

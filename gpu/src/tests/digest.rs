@@ -1,4 +1,5 @@
-//! Runs the bundled hash kernels in the PTX interpreter.
+//! Tests the GPU's BLAKE3 kernels, by running their bundled PTX (NVIDIA's assembly language) in an
+//! interpreter.
 
 use super::ptx::{Program, VectorMemory};
 use crate::digest::{SUBTREE_BYTES, SUBTREE_LEVELS, finish_digest};

@@ -1,5 +1,6 @@
-//! Checks the kernels' output byte for byte against the reference codec. Covers both the source
-//! (`kernel/code.cu`, compiled as C++) and the CUDA compiler's output (`kernel/code.ptx`).
+//! Checks the output of the GPU's erasure coding kernels byte for byte against the reference codec.
+//! Covers both their source (`kernel/code.cu`, compiled as C++ for the host CPU) and the CUDA
+//! compiler's output (`kernel/code.ptx`, run in an interpreter).
 
 use super::ptx::PtxDevice;
 use super::{Shards, loss_patterns, random_stripe};
@@ -7,7 +8,8 @@ use crate::device::{Device, InputLocation, Job, Slot};
 use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
 use crate::work::Work;
 
-/// Runs stripes as one batch, and verifies the output.
+/// Runs the stripes on `device` as one batch, and verifies the output. `free_slots` holds stripe
+/// buffers, which are reused between calls.
 fn check_batch(
     device: &mut impl Device<Slot = HostSlot>,
     free_slots: &mut Vec<HostSlot>,
@@ -112,8 +114,8 @@ fn ptx_rebuilds_every_loss_pattern() {
     check_all_loss_patterns(PtxDevice::new(), 64);
 }
 
-/// Tests shard lengths up to the maximum, around the sizes that one thread, one thread block and
-/// one CRC block cover.
+/// Tests shard lengths up to the maximum. They include lengths around the amounts of data that one
+/// GPU thread, one thread block and one CRC block cover.
 #[test]
 fn host_kernels_handle_many_shard_lengths() {
     let Some(kernels) = host_kernels() else {

@@ -1,5 +1,5 @@
-//! Tests that need no GPU. They run the kernels compiled as C++ or in a PTX interpreter, and use
-//! mock devices that inject faults.
+//! Tests that need no GPU. They run the CUDA kernels on the CPU, either compiled as C++ or in an
+//! interpreter for PTX (NVIDIA's assembly language). Mock devices inject faults.
 
 mod digest;
 mod kernels;
@@ -15,7 +15,8 @@ use tenfour_erasure::{Codec, by_name};
 /// The 14 shards of a stripe.
 pub(crate) type Shards = [Vec<u8>; 14];
 
-/// Returns the `reed-solomon-erasure` codec, or the scalar codec if the former is not compiled in.
+/// Returns the `reed-solomon-erasure` codec, or the scalar codec if this CPU cannot run
+/// `reed-solomon-erasure`.
 fn reference_codec() -> Arc<dyn Codec> {
     by_name("reed-solomon-erasure")
         .or_else(|| by_name("scalar"))

@@ -1,5 +1,6 @@
-//! A [`Device`] that interprets the bundled PTX, one thread at a time. This tests the compiler's
-//! output, including inline assembly and parameter layout.
+//! A [`Device`] that interprets the PTX (NVIDIA's assembly language) of the bundled kernels, one
+//! GPU thread at a time. This tests the CUDA compiler's output, including inline assembly and
+//! parameter layout.
 //!
 //! The interpreter implements the instructions used in `kernel/code.ptx` and `kernel/digest.ptx`,
 //! as defined by NVIDIA's "PTX ISA" 8.1. It panics on any other instruction.
@@ -29,14 +30,15 @@ enum Operand {
 
 #[derive(Debug)]
 struct Instruction {
-    /// Predicate register. If present, the instruction runs only when that register is nonzero.
+    /// If set, the instruction runs only when this register is nonzero.
     predicate_register: Option<usize>,
     opcode: &'static str,
     operands: Vec<Operand>,
 }
 
-/// A parsed kernel. Registers of all types are numbered in one sequence, which starts with the
-/// three special registers for the block, stripe and thread index.
+/// A parsed kernel. Registers of all types are numbered in one sequence. The first three are the
+/// special registers for the thread block index, the stripe index (the grid's y coordinate) and the
+/// thread index.
 #[derive(Debug)]
 pub(super) struct Program {
     instructions: Vec<Instruction>,

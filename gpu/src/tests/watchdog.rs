@@ -1,4 +1,5 @@
-//! Injects every kind of device fault, and checks that callers are unaffected.
+//! Injects every kind of fault into a mock GPU (the *device*), and checks that callers of the codec
+//! are unaffected. Also tests batching, and the choice between the device and the CPU.
 
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -39,7 +40,8 @@ enum Fault {
     Slow,
 }
 
-/// Selects the mock device's fault while a test runs. The condition variable signals changes.
+/// Selects the mock device's fault while a test runs. The condition variable is notified when the
+/// fault changes.
 #[derive(Debug)]
 struct FaultSwitch(Mutex<Fault>, Condvar);
 
@@ -235,8 +237,8 @@ fn healthy_device_is_used() {
     );
 }
 
-/// Injects each fault while several callers encode concurrently. Runs once with the fault from the
-/// first stripe on, and once after some stripes have succeeded.
+/// Injects each fault while several callers encode concurrently. Each fault is injected twice:
+/// before the first stripe, and after some stripes have succeeded.
 #[test]
 fn device_faults_are_invisible_to_callers() {
     let default_hook = std::panic::take_hook();
@@ -300,8 +302,9 @@ fn device_faults_are_invisible_to_callers() {
     drop(std::panic::take_hook());
 }
 
-/// A stripe is launched on its own while a lane (device stream) is idle. Stripes are batched when
-/// all lanes are busy, and are encoded on the CPU when no slot (stripe buffer) is free.
+/// A *lane* is a device stream that runs one batch at a time. While a lane is idle, each stripe is
+/// launched as its own batch. When all lanes are busy, stripes are collected into one batch. When
+/// no slot (stripe buffer) is free, stripes are encoded on the CPU.
 #[test]
 fn stripes_are_batched_only_when_all_lanes_are_busy() {
     let Some((codec, counters, fault_switch)) =

@@ -1,5 +1,5 @@
-//! Tests on a real CUDA device (feature `gpu-tests`): the device is used, and its output matches
-//! the reference.
+//! Tests on a real CUDA device (feature `gpu-tests`). They check that stripes are offloaded to the
+//! device, and that its output matches the reference codec's.
 
 use crate::on_device;
 

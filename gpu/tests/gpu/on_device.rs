@@ -62,8 +62,8 @@ fn check_encode(gpu: &Gpu, shards: &Shards) {
     );
 }
 
-/// Encodes from concurrent callers, with shard lengths around the sizes that one GPU thread and one
-/// thread block cover.
+/// Encodes from several threads at once. The shard lengths lie around the amounts of data that one
+/// GPU thread and one CUDA thread block process.
 pub fn encodes_many_lengths_from_many_threads() {
     let gpu = open_gpu();
     let lengths: Vec<usize> = (1..=70)
@@ -120,7 +120,8 @@ pub fn rebuilds_every_loss_pattern() {
     assert_eq!(counter_value(&gpu, "gpu_stripes"), 1470);
 }
 
-/// Encodes from registered memory, without a staging copy.
+/// Encodes from host memory that is registered with the GPU, so the data needs no copy to a staging
+/// buffer.
 pub fn registered_memory_is_read_without_staging() {
     let gpu = open_gpu();
     let pages = Arc::new(vec![7_u8; 16 << 20]);
@@ -194,7 +195,7 @@ pub fn device_memory_is_encoded_and_rebuilt_in_place() {
     assert!(memory.encode(stripes.len() + 1, 1 << 16).is_err());
 }
 
-/// Measures costs as a gateway does at startup.
+/// Measures the cost of erasure coding on the CPU and on the GPU, as a gateway does at startup.
 pub fn cpu_and_device_are_both_measured() {
     let gpu = open_gpu();
     let costs = gpu.measure().unwrap();

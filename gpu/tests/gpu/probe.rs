@@ -1,4 +1,5 @@
-//! Runs the probe on the current machine, with or without a GPU.
+//! Tests the probe that detects the CUDA driver and devices. Runs on any machine, with or without a
+//! GPU.
 
 use tenfour_gpu::{CUDA_LIBRARIES, probe};
 

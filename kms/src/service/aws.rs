@@ -69,9 +69,9 @@ impl AwsKms {
         })
     }
 
-    /// Asks the service to unwrap a key. `key_id` is used only in errors and is not sent: the
-    /// ciphertext already identifies the KMS key that encrypted it, and `key_id` may be an alias
-    /// that now points to a different key.
+    /// Asks the service to unwrap a key. `key_id` is used only in error messages. It is not sent,
+    /// because it may be an alias that now points to a different KMS key. The ciphertext already
+    /// identifies the KMS key that encrypted it.
     pub async fn decrypt(
         &self,
         client: &Client,

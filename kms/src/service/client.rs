@@ -1,5 +1,5 @@
-//! HTTP client for key services, with bounded retries, a timeout per attempt, and a short cooldown
-//! after all attempts have failed.
+//! HTTP client for external key services (Vault or AWS KMS), with bounded retries, a timeout per
+//! attempt, and a short cooldown after all attempts have failed.
 
 use super::super::KeyError;
 use bytes::Bytes;

@@ -1,11 +1,16 @@
 //! External key services named in the gateway's configuration: HashiCorp Vault, OpenBao, or an
 //! endpoint with the AWS KMS API.
 //!
-//! A service generates a key and returns it in plaintext and wrapped form. This *generated key*
-//! then wraps an object's data key, and its wrapped form is stored with the object. Normally each
-//! object gets its own generated key. With `BucketKeyEnabled`, a generated key is cached for a few
-//! minutes and shared by all objects with the same service key and encryption context, which then
-//! need only one request to the service.
+//! Three keys are involved in encrypting an object:
+//!
+//! - The *service key* never leaves the service.
+//! - The service creates a *generated key*, and returns it both in plaintext and wrapped
+//!   (encrypted) with the service key. The wrapped form is stored with the object.
+//! - The generated key wraps the object's *data key*.
+//!
+//! Normally each object gets its own generated key. With `BucketKeyEnabled`, a generated key is
+//! cached for a few minutes. All objects with the same service key and encryption context then
+//! share it, and together need only one request to the service.
 
 mod aws;
 mod client;
@@ -33,8 +38,8 @@ use ttl_cache::{TtlCache, digest};
 use vault::VaultTransit;
 use zeroize::Zeroizing;
 
-/// The wildcard entry in `ServiceConfig::keys`. It matches any key that is not in the keyring and
-/// that no service lists by name.
+/// The wildcard entry in `ServiceConfig::keys`. It matches any key that is not in the cluster's own
+/// keyring and that no service lists by name.
 pub const WILDCARD_KEY: &str = "*";
 
 /// The configuration of one key service.
@@ -52,7 +57,7 @@ pub struct ServiceConfig {
     pub ca_file: Option<PathBuf>,
     /// Timeout of each request attempt.
     pub timeout: Duration,
-    /// How long the plaintext of keys that the service generated or unwrapped is cached in memory.
+    /// How long the plaintext of a generated key is cached in memory.
     pub cache_ttl: Duration,
 }
 
@@ -163,8 +168,8 @@ impl Services {
         Ok(Self(services))
     }
 
-    /// Finds the service that lists a key under either `key_name` (as given in the request) or
-    /// `key_id` (the id extracted from an ARN or alias).
+    /// Finds a key that a service lists under either `key_name` (as given in the request) or
+    /// `key_id` (the id extracted from an ARN or alias). Ignores wildcard entries.
     pub fn find<'a>(&'a self, key_name: &'a str, key_id: &'a str) -> Option<ServiceKey<'a>> {
         let find_in_service = |service: &'a Service| {
             let key = service
@@ -207,9 +212,9 @@ impl Services {
         })
     }
 
-    /// Tests each configured key by asking its service to generate a data key and then to unwrap
-    /// that data key. For each configured key, returns a label (service URL and key id) with the
-    /// elapsed time or the error.
+    /// Tests each configured key: asks its service to generate a key and then to unwrap it. Returns
+    /// one pair per configured key. The first element is a label with the service URL and key id.
+    /// The second is the elapsed time or the error.
     pub async fn self_test(&self) -> Vec<(String, Result<Duration, KeyError>)> {
         let mut results = Vec::new();
         for service in &self.0 {

@@ -1,5 +1,5 @@
-//! A bounded cache for keys that a key service has generated or unwrapped.
-//! `TtlCache::evict_expired` removes expired keys from memory.
+//! A bounded cache for keys that an external key service has generated or unwrapped. Expired keys
+//! stay in memory until they are evicted, so `TtlCache::evict_expired` must be called periodically.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;

@@ -1,5 +1,5 @@
-//! Client for the transit engine of HashiCorp Vault and OpenBao. The wrapping key never leaves the
-//! engine.
+//! Client for the transit (encryption) engine of HashiCorp Vault and OpenBao. The engine wraps data
+//! keys with a named transit key, which never leaves the engine.
 
 use super::super::KeyError;
 use super::client::{Client, ServiceRequest, ServiceResponse};
@@ -179,8 +179,8 @@ impl VaultTransit {
             {
                 KeyError::Damaged
             }
-            // Exclude a 403 for an invalid or expired token. That failure is temporary, because the
-            // token can be renewed, so the last arm maps it to `Unavailable`.
+            // A 403 for an invalid or expired token is temporary, because the token can be renewed.
+            // It therefore falls through to the last arm, which returns `Unavailable`.
             StatusCode::FORBIDDEN if !errors_contain("invalid token") => {
                 KeyError::DeniedByService(format!("{}: {}", response.status, error_text.trim()))
             }

@@ -65,9 +65,11 @@ impl CatchUpTracker {
     /// replicas. A replica that is still receiving its snapshot counts as having matched the
     /// snapshot's last entry.
     ///
-    /// `replication_progress` holds each replica's matched log id (empty on followers), and
-    /// `last_index` is the last index of the local log. Replicas that need entries below
-    /// `oldest_retained_index` are no longer tracked, and need another snapshot.
+    /// `replication_progress` holds each replica's matched log id; it is empty on followers.
+    /// `last_index` is the last index of the local log.
+    ///
+    /// Also stops tracking replicas that have caught up or stalled, or that need entries below
+    /// `oldest_retained_index`. The latter need another snapshot.
     pub(super) fn retain_log_after_index(
         &self,
         replication_progress: &BTreeMap<u64, Option<LogId>>,

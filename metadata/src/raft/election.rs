@@ -1,17 +1,18 @@
 //! Starts elections sooner than openraft would.
 //!
-//! openraft 0.9 has two sources of delay:
+//! openraft 0.9 has two sources of delay.
 //!
 //! First, once a candidate has seen a replica with a longer log, it postpones its next election by
 //! two seconds. The extra delay still applies after a new leader has been elected.
 //!
-//! Second, when only two replicas survive, the one with the shorter log cannot win. But openraft
-//! orders the votes of one term by replica id. If that replica has the greater id, its vote for
-//! itself outranks the other candidate's request, and blocks that candidate.
+//! Second, suppose that only two replicas survive. The one with the shorter log cannot win.
+//! However, openraft orders the votes of one term by replica id. If the replica that cannot win has
+//! the greater id, its vote for itself outranks the other's request. The other candidate is then
+//! *blocked*.
 //!
 //! A second leader failure would thus leave the group without a leader for four to six seconds
 //! instead of two. This module makes a replica campaign as soon as its election timeout expires,
-//! and retry soon after being blocked by a candidate that cannot win.
+//! and retry soon after it is blocked.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::timing::RaftTiming;
@@ -33,8 +34,8 @@ pub(super) fn current_leader(metrics: &RaftServerMetrics<u64, Replica>) -> Optio
 /// Whether a replica that left the group at log index `left_at_index` has rejoined.
 ///
 /// On leaving, the replica discarded all state except its vote. It must not vote or campaign until
-/// its log contains the entry that re-added it, because only then is the log sure to hold every
-/// entry that the replica acknowledged before it left.
+/// its log contains the entry that re-added it. Only then is the log sure to hold every entry that
+/// the replica acknowledged before it left.
 pub(super) fn has_rejoined(raft: &Raft, left_at_index: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
@@ -68,7 +69,8 @@ pub(super) async fn run_elections(
             .await
             .is_ok();
         if was_blocked {
-            // Either candidate may have been elected meanwhile, so wait briefly for its heartbeat.
+            // One of the two candidates may have won meanwhile, so wait briefly for a leader's
+            // heartbeat.
             tokio::time::sleep(heartbeat_interval / 2).await;
         }
         if liveness.failure().is_some() {
@@ -93,9 +95,9 @@ pub(super) async fn run_elections(
         if leader_silence.is_some_and(|silence| !liveness.is_election_due(silence)) {
             continue;
         }
-        // openraft tracks the leader's silence separately from `liveness`: its timer is reset by
-        // the leader's ordinary messages, but not by combined heartbeats (one message for all
-        // groups). Campaign only if both consider the election due.
+        // openraft and `liveness` each measure how long the leader has been silent. openraft's
+        // timer is reset by the leader's ordinary messages, but not by combined heartbeats (one
+        // message for all groups). Campaign only if both consider the election due.
         liveness.resume_openraft_timers();
         let Ok(last_heard_at) = raft.with_raft_state(RaftState::vote_last_modified).await else {
             return;

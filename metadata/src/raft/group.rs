@@ -261,9 +261,9 @@ impl Group {
         if let Some(rejection) = self.liveness.deny_vote_during_leader_lease() {
             return Ok(rejection);
         }
-        // Peers query each other's last log id by sending a vote request with the default (lowest)
-        // vote. Such a request bypasses `vote_guard`, whose rejection would not report this
-        // replica's actual last log id.
+        // A vote request with the default (lowest) vote is only a peer's query for this replica's
+        // last log id. It bypasses `vote_guard`, because a rejection from there would not report
+        // the actual last log id.
         if request.vote != Vote::default()
             && let Some(rejection) = self
                 .network
@@ -392,8 +392,8 @@ impl Group {
     }
 
     /// Checkpoints the tables if the log has grown enough since the last checkpoint, then purges
-    /// the log below the checkpoint. Entries after `needed_index`, which a group split still needs,
-    /// are kept.
+    /// the log below the checkpoint. Entries after `needed_index` are kept, because a split of this
+    /// group still needs them.
     pub(crate) async fn checkpoint_if_due(&self, needed_index: Option<u64>) {
         let mut last_checkpoint = self.last_checkpoint.lock().await;
         let (applied_index, checkpoint_index) = {
@@ -423,9 +423,10 @@ impl Group {
             .await;
     }
 
-    /// Purges the log below the last checkpoint. Keeps the last `log_retained_entries` entries
-    /// before the checkpoint, entries after `needed_index`, and those that replicas need to catch
-    /// up.
+    /// Purges the log below the last checkpoint, except for:
+    /// - the last `log_retained_entries` entries before the checkpoint;
+    /// - entries after `needed_index`;
+    /// - entries that lagging replicas need to catch up.
     async fn purge_log(
         &self,
         appended_bytes: u64,
@@ -450,9 +451,10 @@ impl Group {
             );
             self.archive.pin_from(min_matched_index);
             // If the archive holds the entries that the lagging replicas need, do not also retain
-            // them in the log: the file of sled, which stores the log, never shrinks once it has
-            // grown. The archive must also contain a replica's last matched entry, whose id is sent
-            // as `prev_log_id`.
+            // them in the log. The log is stored in sled, whose file never shrinks.
+            //
+            // The archive must also contain a replica's last matched entry, because that entry's id
+            // is sent as `prev_log_id`.
             let matched_index_not_covered_by_archive =
                 min_matched_index.filter(|min_matched| !self.archive.covers(*min_matched));
             (

@@ -1,10 +1,11 @@
 //! Implements openraft's network traits over the metadata service's TCP transport. All groups share
-//! the connections to each peer process.
+//! the connections to each peer process. A *link* is a connection that is reopened on demand.
 //!
-//! A peer is accepted as a member only if its store incarnation (an id that changes when the store
-//! is recreated) matches the one in the membership. The peer's address is taken from this process's
-//! configuration if it is listed there, so that a replica can change its address. Otherwise the
-//! address comes from the membership.
+//! Each replica has an *incarnation*, an id that changes when its database is recreated. A peer is
+//! accepted as a member only if its incarnation matches the one in the Raft membership.
+//!
+//! The peer's address is taken from this process's configuration if it is listed there, so that a
+//! replica can change its address. Otherwise the address comes from the membership.
 
 mod append;
 mod catch_up;
@@ -47,7 +48,7 @@ use vote_guard::VoteGuard;
 /// Delay before retrying an unreachable peer.
 const RETRY_DELAY: Duration = Duration::from_millis(150);
 
-/// Maps a replica's id and address to its store incarnation and connections.
+/// Maps a replica's id and address to its incarnation and connections.
 type PeerMap = BTreeMap<(u64, HostPort), (u128, Arc<PeerConnections>)>;
 
 /// The connections to one replica, shared by all groups.
@@ -140,14 +141,13 @@ pub(crate) struct NetworkFactory(Arc<GroupNetwork>);
 pub(super) struct GroupNetwork {
     group: u16,
     links: Arc<PeerLinks>,
-    /// Notified when a candidate with a shorter log has blocked this replica's election, which
-    /// prompts this replica to campaign again.
+    /// Notified when this replica's election failed only because a candidate with a shorter log had
+    /// voted for itself. This replica then campaigns again.
     pub(super) election_blocked: Arc<Notify>,
     /// Tracks the replicas that were sent a snapshot.
     pub(super) catch_up_tracker: CatchUpTracker,
     pub(super) supervisor: Supervisor,
     pub(super) vote_guard: VoteGuard,
-    /// This replica's persisted vote.
     vote: Arc<Mutex<Option<Vote>>>,
     /// Source of entries for lagging replicas.
     log: LogStore,
@@ -380,9 +380,9 @@ fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io:
     }
 }
 
-/// Whether a vote request was rejected only because the peer has voted for a higher-ranked
-/// candidate (typically itself) that has not won, although the peer's log is older than this
-/// candidate's.
+/// Whether a candidate with an older log is the only reason that a vote request was rejected. That
+/// is the case if the peer's log is older than the requester's, and the peer has voted for a
+/// higher-ranked candidate (typically itself) that has not won.
 fn is_blocked_by_stale_candidate(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool {
     !response.vote_granted
         && !response.vote.committed

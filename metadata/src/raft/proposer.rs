@@ -74,8 +74,8 @@ impl Proposer {
         }
     }
 
-    /// Whether `envelope` decodes as a command of this group. Otherwise it must not be proposed,
-    /// because every replica would fail when applying it.
+    /// Whether `envelope` decodes as a command of this group. A command that does not decode must
+    /// not be proposed, because every replica would fail when applying it.
     fn is_decodable(&self, envelope: &[u8]) -> bool {
         if self.group.0 == 0 {
             matches!(

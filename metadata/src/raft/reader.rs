@@ -1,10 +1,11 @@
-//! Linearizable reads. Each read needs a `ReadIndex` round, in which a majority confirms the
-//! leader. Reads that arrive during a round share the next one. No round waits for disk I/O
-//! ([`GroupLiveness::confirm_leadership`]).
+//! Linearizable reads. Each read needs a *round* of Raft's read index protocol, in which a majority
+//! confirms the leader. Reads that arrive during a round share the next one. No round waits for
+//! disk I/O ([`GroupLiveness::confirm_leadership`]).
 //!
-//! After the round, reads are served from the local table on a blocking thread. Storage nodes
-//! constantly send background queries, which read hundreds of rows each. Those queries run on a few
-//! separate threads, so that they never delay client reads.
+//! After the round, reads are served from the local tables on a blocking thread.
+//!
+//! Storage nodes constantly send background queries, which read hundreds of rows each. Those
+//! queries run on a few separate threads, so that they never delay client reads.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::reply::{enqueue_cluster_read_response, enqueue_response, mark_for_flush};
@@ -25,8 +26,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 /// Maximum number of reads per round.
 const READS_PER_ROUND_MAX: usize = 512;
-/// Timeout of a `ReadIndex` round, including the wait until the leader has applied all committed
-/// entries.
+/// Timeout of a round, including the wait until the leader has applied all committed entries.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Maximum number of queued background reads. Further reads are rejected as busy.

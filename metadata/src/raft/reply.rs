@@ -31,7 +31,6 @@ impl RequestError {
         Self::Rejected("the metadata response exceeds the maximum message size".to_owned())
     }
 
-    /// Encodes the error as a frame.
     pub(crate) fn write(&self, out: &mut Vec<u8>, id: u64, group: u16) -> std::io::Result<()> {
         match self {
             Self::NotLeader(leader) => Frame::write(out, id, Kind::NotLeader, group, leader),
@@ -47,9 +46,9 @@ pub(crate) type CommandOutcome = Result<CommandReply, RequestError>;
 /// The reply to a command.
 pub(crate) enum CommandReply {
     Index(IndexReply),
-    /// The reply of group 0, and the number of the fence (a change forwarded to all other groups)
-    /// that the command caused, or 0 for none. The client gets the reply only after the other
-    /// groups have committed that fence.
+    /// The reply of group 0 (the cluster configuration group), and a fence number. A fence is a
+    /// change that group 0 forwards to all other groups. The client gets the reply only after they
+    /// have committed that fence. The number is 0 if the command caused no fence.
     Cluster(ClusterReply, u64),
 }
 
@@ -81,9 +80,9 @@ pub(crate) fn enqueue_response<T: Serialize>(
     }
 }
 
-/// Queues the response to a read of group 0. The size of the cluster map and status responses grows
-/// with the cluster, so clients at feature level `LARGE_RESPONSES_LEVEL` or above accept responses
-/// above the normal message size limit.
+/// Queues the response to a read of group 0. The cluster map and the status grow with the cluster.
+/// Clients at feature level `LARGE_RESPONSES_LEVEL` or later therefore accept responses above the
+/// normal message size limit.
 pub(crate) fn enqueue_cluster_read_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,

@@ -1,4 +1,6 @@
-//! A group's tables, including Raft's own rows: the last applied entry and the membership.
+//! A metadata group's tables, including Raft's own rows: the last applied entry and the membership.
+//! Group 0 (the cluster configuration group) uses sled. The other groups, which hold the object
+//! index, use fjall.
 
 use crate::raft_types::{Batch, Entry, LogId, MalformedBatch, Replica, Replies, StoredMembership};
 use crate::state::{apply_cluster, apply_object_group_command};
@@ -163,8 +165,8 @@ impl Tables {
         }
     }
     /// If the tables are damaged in a way that a copy from another replica can repair, returns a
-    /// description of the damage. Always `None` for group 0, whose tables are in the same store as
-    /// the log and are not checked separately.
+    /// description of the damage. Always `None` for group 0: its tables share a database with the
+    /// Raft log, and are not checked separately.
     pub(crate) fn repairable_damage(&self) -> Option<String> {
         match self {
             Self::Cluster(_) => None,
@@ -245,8 +247,8 @@ pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, Str
         .collect())
 }
 
-/// Overwrites the membership in tables that were restored from a backup. Records it under the id of
-/// their last applied entry, and returns that id. Members not in `voters` are learners.
+/// Overwrites the membership in tables that were restored from a backup. The new membership gets
+/// the log id of the last applied entry, which is returned. Members not in `voters` are learners.
 pub(crate) fn replace_membership(
     table: &mut impl TableMut,
     voters: BTreeSet<u64>,

@@ -6,8 +6,8 @@ use std::time::Duration;
 pub struct RaftTiming {
     /// The heartbeat interval. The actual gap can be up to 1.5 times as long.
     pub heartbeat_interval: Duration,
-    /// A follower starts an election when it has not heard from the leader for `election_max` plus
-    /// a random time between `election_min` and `election_max`.
+    /// A follower starts an election once the leader has been silent for `election_max` plus a
+    /// random delay. The delay is between `election_min` and `election_max`.
     pub election_min: Duration,
     /// See `election_min`.
     pub election_max: Duration,

@@ -38,13 +38,13 @@ pub(crate) type StorageError = openraft::StorageError<u64>;
 pub(crate) type StoredMembership = openraft::StoredMembership<u64, Replica>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, Replica>;
 
-/// A member of a group: its address and the incarnation of its store.
+/// A member of a Raft group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Replica {
     /// Address and port.
     pub address: String,
-    /// Identifies the replica's local database. If that is lost and recreated, it gets a new
-    /// incarnation, and the replica is no longer accepted as this member.
+    /// Identifies the replica's local database. If the database is lost and recreated, it gets a
+    /// new incarnation, and the replica is no longer accepted as this member.
     pub incarnation: u128,
 }
 
@@ -171,8 +171,9 @@ pub enum Replies {
     None,
     /// Replies of a metadata group other than group 0.
     Index(Vec<IndexReply>),
-    /// Replies of group 0. Each comes with the number of the fence (a change forwarded to all other
-    /// groups) that those groups must commit before the reply is sent, or 0 for none.
+    /// Replies of group 0, each with a fence number. A fence is a change that group 0 forwards to
+    /// all other groups, which must commit it before the reply is sent. The number is 0 if there is
+    /// no fence.
     Cluster(Vec<(ClusterReply, u64)>),
 }
 

@@ -1,9 +1,10 @@
 //! Compares the restored stripe table with the shards on the data disks. Both are read in stripe id
 //! order and merged, so memory use is bounded.
 //!
-//! If a stripe's shards are not where the restored cluster map expects them, its row gets overrides
-//! (per-shard locations) that point to the right disks. Stripes that are on the disks but have no
-//! row are counted and reported, but never modified.
+//! A stripe's row can have *overrides*: locations of individual shards that differ from those in
+//! the cluster map. If a shard is not where the restored metadata expects it, the row's overrides
+//! are corrected. Stripes that are on the disks but have no row are counted and reported, but never
+//! modified.
 
 use super::{RestoreError, backup_error};
 use crate::raft::Tables;
@@ -18,10 +19,10 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX};
 use tenfour_types::{DiskId, MetaGroupId, Override, StripeId, StripeRow, Wire};
 
-/// Number of rows read and corrected per batch.
+/// Number of stripe rows that are read and corrected at a time.
 const BATCH_ROWS: usize = 1024;
 
-/// Totals from comparing the disks with the restored table.
+/// The result of comparing the disks with the restored stripe table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ComparisonTotals {
     /// Number of stripes in the table.
@@ -89,8 +90,9 @@ impl RowCursor<'_> {
     }
 }
 
-/// Compares the disks with the stripe tables of all metadata groups but group 0. The groups are
-/// merged in one pass, because after a split a stripe can have rows in several of them.
+/// Compares the disks with the stripe tables of all metadata groups but group 0, and corrects the
+/// rows' overrides. The groups are merged in one pass, because after a split a stripe can have rows
+/// in several of them.
 pub(super) fn compare(
     tables_by_group: &[Tables],
     map: &ClusterMap,
@@ -222,8 +224,8 @@ fn report_unknown_stripes(
             found_shard_mask |= 1 << shard.index.get();
         }
         let origin_group = first_shard.stripe.meta_group;
-        // Stripes that store metadata backups belong to no object metadata group, and never have
-        // rows. Do not report them.
+        // Stripes that store metadata backups belong to none of these groups, and never have rows.
+        // Do not report them.
         let is_from_object_metadata_group =
             (1..=tables_by_group.len()).contains(&usize::from(origin_group.0));
         let mut is_known_garbage = true;
@@ -322,8 +324,13 @@ mod tests {
         let mut shards: Vec<StoredShard> = (0..TOTAL_SHARDS)
             .map(|index| stored_shard(index, index as u32, index))
             .collect();
-        // Shard 1 has moved, 2 is missing, 3 has the wrong digest, 4 is on its override's disk, 5
-        // is back on the disk that the placement group assigns to it, and 6 is on an absent disk.
+        // The shards' states:
+        // - 1 has moved;
+        // - 2 is missing;
+        // - 3 has the wrong digest;
+        // - 4 is on its override's disk;
+        // - 5 is back on the disk that the placement group assigns to it;
+        // - 6 is on an absent disk.
         shards[1] = stored_shard(1, 91, 1);
         shards[2] = stored_shard(2, 92, 77);
         shards[3] = stored_shard(3, 3, 77);

@@ -1,10 +1,12 @@
-//! Staging and installation of a restored replica's directory.
+//! Staging and installation of a restored metadata replica's directory.
 //!
-//! The replica is normally built next to its directory and installed by one rename. A mount point
-//! cannot be renamed, so in that case the replica is built in a subdirectory, whose entries are
-//! then moved into the mount point one at a time. The identity file and then the marker file are
-//! moved last. A directory without an identity file is not a replica, so starting the service
-//! during the installation changes nothing.
+//! The replica is normally built in a sibling of its directory, and installed by one rename. A
+//! mount point cannot be renamed. In that case the replica is built in a subdirectory, and its
+//! entries are moved into the mount point one at a time.
+//!
+//! The last two entries to move are the replica's identity file and then the restore's marker file
+//! (`MARKER_FILE`). A directory without an identity file is not a replica, so starting the metadata
+//! service during the installation changes nothing.
 
 use super::{RestoreError, dir_error};
 use crate::store::Identity;
@@ -17,9 +19,10 @@ use std::time::UNIX_EPOCH;
 
 /// The staging directory is `<dir>.restoring`, or `<dir>/restoring` if `<dir>` is a mount point.
 const STAGING_NAME: &str = "restoring";
-/// Identifies the restore that built a directory. Written once all replicas are complete.
+/// This file identifies the restore that built its directory. It is written once all replicas have
+/// been built.
 const MARKER_FILE: &str = "restored";
-/// Prefix of the timestamp in the name of a directory that was moved aside.
+/// A directory that is moved aside is named with this prefix, followed by a timestamp.
 const MOVED_ASIDE_PREFIX: &str = "before-";
 /// The directory that `mkfs` creates. A mount point that holds nothing else counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -93,7 +96,7 @@ impl<'a> ReplicaDir<'a> {
         Ok(aside_path)
     }
 
-    /// Installs the staged replica.
+    /// Moves the staged replica into the replica's directory.
     pub(super) fn install(&self) -> Result<(), RestoreError> {
         if self.is_occupied()? {
             return Err(RestoreError::DestinationOccupied(self.dir.to_owned()));

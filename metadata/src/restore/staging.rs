@@ -1,10 +1,11 @@
-//! Builds one restored replica: loads its tables, prepares them for restart, and initializes each
-//! log to start after the last applied entry.
+//! Builds one restored metadata replica: loads each Raft group's tables, prepares them for restart,
+//! and initializes each group's log to start after the last applied entry. Group 0 holds the
+//! cluster configuration, and the other groups hold object metadata.
 //!
-//! A child group (one created by a split) is built as it would be on a running replica: from its
-//! own tables, or from a copy of its parent as of the split. If the parent group had not applied
-//! the split yet on the surviving replica, the child starts only after the restart, once the parent
-//! has applied the split (`metadata/src/server/splits/follow.rs`).
+//! A child group (one created by a split) is restored from its own tables if it has any, and
+//! otherwise from its parent's tables as of the split. On a surviving replica, the parent may not
+//! have applied the split yet. The child is then "unstarted": it starts after the restart, once the
+//! parent has applied the split (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy_tables;
 use super::{ComparisonTotals, Mismatch, ReplicaLocation, RestoreError, RestoreSource, Survivor};
@@ -146,9 +147,10 @@ impl StagedReplica {
             ),
             RestoreSource::Replica(_) => (None, Vec::new()),
         };
-        // Fences are the numbered changes that group 0 forwards to all other groups. In a backup,
-        // all groups have committed the same fences. On a surviving replica they may differ, so
-        // collect each group's last fence, from which forwarding will resume.
+        // A fence is a numbered change that group 0 forwards to all other groups. In a backup, all
+        // groups have committed the same fences. On a surviving replica, some groups may be behind
+        // others. Collect each group's last committed fence, so that forwarding can resume after
+        // it.
         let mut last_fences = Vec::new();
         let started_groups = (0..)
             .zip(&self.tables_by_group_id)
@@ -198,9 +200,9 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Searches the parent's uncommitted fences for the split fence of each unstarted child group.
-    /// Group 0 then forwards only later fences to that child. Returns the first group whose fence
-    /// position cannot be restored, if any.
+    /// Sets where fence forwarding resumes for each unstarted child group: after the fence that
+    /// announces its split. That fence must be among those that group 0 has yet to deliver to the
+    /// parent. Returns the first group for which forwarding cannot resume, if any.
     fn restore_child_fence_positions(
         &self,
         cluster_tables: &mut dyn TableMut,
@@ -259,9 +261,9 @@ impl StagedReplica {
         Ok(totals)
     }
 
-    /// Initializes each group's Raft log as empty and purged up to the tables' last applied entry,
-    /// with a vote in that entry's term. Child groups in `unstarted_child_groups` get no log, which marks
-    /// them as not started.
+    /// Initializes each group's Raft log. The log is empty and counts as purged up to the last
+    /// entry that the tables have applied. The stored vote has that entry's term. Unstarted child
+    /// groups get no log, which marks them as not started.
     pub(super) fn init_logs(&self) -> Result<(), RestoreError> {
         for (group, tables) in (0..).zip(&self.tables_by_group_id) {
             tables
@@ -290,7 +292,7 @@ impl StagedReplica {
     }
 }
 
-/// Builds group 0's record of a backup.
+/// Builds the description of `backup` that group 0 stores.
 fn backup_info(backup: &Backup) -> BackupInfo {
     let catalogue = &backup.catalogue;
     BackupInfo {

@@ -1,9 +1,9 @@
-//! Reads the only surviving replica after the others are permanently lost.
+//! Reads the only surviving metadata replica (the survivor) after the others are permanently lost.
 //!
-//! The survivor's log may end with entries that it does not know to be committed. Some of those
-//! entries may have been committed and acknowledged, so all of them are applied. Entries that only
-//! the other replicas had are lost. Opening the survivor makes only those changes to its directory
-//! that a normal start would make.
+//! The survivor's Raft logs may end with entries that it does not know to be committed. Some of
+//! those entries may have been committed and acknowledged, so all of them are applied. Entries that
+//! only the other replicas had are lost. Opening the survivor modifies its directory no more than a
+//! normal start would.
 
 use super::RestoreError;
 use crate::raft::{Tables, last_applied_id, members, tables_dir};
@@ -32,7 +32,7 @@ pub struct Survivor {
     identity: Identity,
     dir: PathBuf,
     database: Arc<Database>,
-    /// The groups that have started on this replica, by id.
+    /// The Raft groups that have started on this replica, by id.
     groups: BTreeMap<u16, SurvivingGroup>,
 }
 
@@ -117,8 +117,8 @@ impl Survivor {
         })
     }
 
-    /// Returns the backups known to the replica. This includes backups recorded only in unapplied
-    /// log entries, since the tables may lag behind the log after a crash. Blocks.
+    /// Returns the backups known to the replica. After a crash, the tables may lag behind the log,
+    /// so the result includes backups recorded only in unapplied log entries. Blocks.
     pub fn backups(&self) -> Result<Backups, RestoreError> {
         let to_error = |error| RestoreError::Survivor { group: 0, error };
         let Some(tables) = self.tables(0) else {
@@ -183,13 +183,14 @@ impl Survivor {
         self.replay_log(group, destination_tables, u64::MAX)
     }
 
-    /// Like `copy_to`, for a group created by a split. Blocks.
+    /// Like `copy_to`, for a child group: one created by splitting a parent group. Blocks.
     ///
     /// If the child has not started on this replica, its state is derived from the parent's tables
-    /// and log. `parent_tables` must hold the parent's fully replayed state. Returns `true` if
-    /// `child_tables` now holds the child's own state. Returns `false` if the parent has not
-    /// applied the split yet; `child_tables` is then a copy of the parent, to which the parent's
-    /// later entries can be applied.
+    /// and log. `parent_tables` must hold the parent's fully replayed state.
+    ///
+    /// Returns `true` if `child_tables` now holds the child's own state. Returns `false` if the
+    /// parent has not applied the split yet. In that case `child_tables` is a copy of the parent,
+    /// and can be brought up to date with the parent's later log entries.
     pub(super) fn copy_split_child_to(
         &self,
         child: MetaGroupId,

@@ -1,5 +1,6 @@
-//! Tests of restoring from a surviving replica whose log is ahead of its tables. The log holds
-//! unapplied `StartBackup` commands, or a split whose child group has not started.
+//! Tests of restoring the metadata service from its only surviving replica (the survivor). The
+//! survivor's Raft log is ahead of its tables: it holds unapplied `StartBackup` commands, or a
+//! group split whose child group has not started.
 
 use super::*;
 use crate::raft::{Tables, tables_dir};
@@ -345,7 +346,7 @@ fn install_fails_if_staging_directory_is_missing() {
     };
     fs::create_dir(staging_dir(&dir)).unwrap();
     write_marker(&staging_dir(&dir), "test marker").unwrap();
-    // Simulate a disk being mounted there, which hides the staging directory from the restore.
+    // Hide the staging directory from the restore, as mounting a disk over its parent would.
     fs::rename(staging_dir(&dir), &hidden_dir).unwrap();
     assert!(make_staged_restore().occupied_dirs().is_err());
     assert!(make_staged_restore().install().is_err());

@@ -1,7 +1,7 @@
 //! On-disk metadata groups without the rest of a replica, for benchmarks. `tenfour bench scale`
 //! fills such groups to measure how costs grow with size. `tenfour-chaos split` uses this module to
-//! add objects to stopped replicas, which continue from the last entry applied here when they
-//! restart.
+//! add objects to stopped replicas. After a restart, those replicas continue from the last entry
+//! applied here.
 //!
 //! The state machines, tables and failure detector are the production code. There is no Raft, log
 //! or network, so millions of entries can be applied in minutes.
@@ -310,7 +310,6 @@ impl ClusterGroup {
 /// State common to `ObjectGroup` and `ClusterGroup`.
 struct GroupState {
     state_machine: StateMachine,
-    /// The last entry that was applied.
     last_applied_log_id: Option<LogId>,
 }
 

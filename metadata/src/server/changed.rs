@@ -1,8 +1,8 @@
-//! Determines which parts of the state of the cluster configuration group (group 0) must be decoded
-//! again to refresh the in-memory copy after a log entry is applied. The cluster map and the config
-//! can be large, and most entries change neither.
+//! Each replica keeps a decoded, in-memory copy of the state of the cluster configuration group
+//! (group 0). After a log entry is applied, this module determines which parts of that copy must be
+//! decoded again. The cluster map and the config can be large, and most entries change neither.
 //!
-//! Every new map or config is announced to the other metadata groups by a fence: a numbered
+//! Group 0 announces every new map or config to the other metadata groups with a fence: a numbered
 //! notification that each of them commits. The recent fences therefore show what has changed.
 
 use crate::state::{ClusterOverview, pending_fences};

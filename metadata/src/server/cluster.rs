@@ -1,9 +1,9 @@
 //! This replica's view of the cluster configuration group (group 0): the cached decoded state, and
 //! the latest heartbeats of nodes and gateways.
 //!
-//! Only reads through [`ClusterGroupState::evaluate_query`] are linearizable, since it is called after a
-//! `ReadIndex` round has confirmed the leader. All other reads return what this replica has applied
-//! so far, which may be stale.
+//! Only reads through [`ClusterGroupState::evaluate_query`] are linearizable: its caller first
+//! confirms leadership with Raft's read-index protocol. All other reads return what this replica
+//! has applied so far, which may be stale.
 
 use crate::raft::StateMachine;
 use crate::server::changed::ChangedParts;
@@ -55,8 +55,8 @@ pub(super) struct ClusterView {
 pub(super) struct WatchedVersions {
     pub(super) epoch: Epoch,
     pub(super) config: ConfigVersion,
-    /// The highest fence (numbered change that group 0 forwards) that all other metadata groups
-    /// have committed.
+    /// Group 0 forwards changes to the other metadata groups as numbered fences. This is the number
+    /// of the last fence that all of them have committed.
     pub(super) last_completed_fence: u64,
     /// Sequence number of the most recent scrub request.
     pub(super) last_scrub_request: u64,
@@ -84,13 +84,14 @@ pub(super) struct LastHeartbeat {
 pub(super) struct ClusterGroupState {
     state_machine: StateMachine,
     newest_view: Mutex<Option<Arc<ClusterView>>>,
-    /// Lock order: `delta_history` before `newest_view`.
+    /// Recent changes to the map and the config, for clients that request only the deltas. Lock
+    /// order: `delta_history` before `newest_view`.
     delta_history: Mutex<DeltaHistory>,
     versions: watch::Sender<WatchedVersions>,
     /// Each node's latest heartbeat. Only the leader receives heartbeats.
     pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
-    /// When each lease's holder last sent a heartbeat. Until the first heartbeat, this is the time
-    /// when this leader first saw the lease. Maintained only on the leader.
+    /// When the holder of each gateway lease last sent a heartbeat. Until the first heartbeat, this
+    /// is the time when this leader first saw the lease. Maintained only on the leader.
     pub(super) lease_heartbeats: Mutex<BTreeMap<LeaseId, Instant>>,
     /// Each gateway's last report of its open object handles, with the time of its arrival, keyed
     /// by gateway name.

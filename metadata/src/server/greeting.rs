@@ -19,7 +19,9 @@ pub(crate) struct Greeting {
     /// Whether the replica belongs to a bootstrapped cluster.
     pub(crate) is_bootstrapped: bool,
     pub(crate) index_group_count: u16,
-    /// Ids and incarnations of the members of group 0, as known to the replica.
+    /// The id and incarnation of each member of the cluster configuration group (group 0), as known
+    /// to the replica. An incarnation is a random id that changes when a member's store is
+    /// recreated.
     pub(crate) members: Vec<(u64, u128)>,
 }
 
@@ -78,7 +80,8 @@ async fn fetch_greeting_on_link(link: &Link) -> Result<GreetedPeer, LinkError> {
 /// Retries until the peer responds. For a bootstrapped peer, also waits until its greeting lists
 /// the cluster's members.
 pub(super) async fn wait_for_greeting(identity: &LinkIdentity, address: &HostPort) -> Greeting {
-    // Reuse one link, so that retries back off if the wrong peer responds.
+    // Reuse one `Link` (a reconnecting connection), so that its backoff applies if the wrong peer
+    // responds.
     let link = Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica);
     loop {
         match fetch_greeting_on_link(&link).await {

@@ -25,7 +25,8 @@ struct AbsentGroups {
     departed_groups: BTreeSet<u16>,
     /// Departed groups whose data has been removed.
     cleaned_up_groups: BTreeSet<u16>,
-    /// Groups that this replica must start, because their leaders have contacted it as a member.
+    /// Groups that this replica must start: a message from the group's leader has shown that this
+    /// replica is a member.
     groups_to_start: BTreeSet<u16>,
 }
 

@@ -1,8 +1,8 @@
 //! Recent changes to the cluster map and the config, so that clients can receive deltas instead of
 //! full copies.
 //!
-//! Invariant: each retained delta starts at the version where the previous one ends, and their
-//! total size is at most half that of the full map or config.
+//! Invariants: each retained delta starts at the version where the previous one ends. Together, the
+//! deltas take at most half as many bytes as the full map or config.
 
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -40,7 +40,8 @@ impl DeltaHistory {
     /// Records a map change. Does nothing if the epoch is unchanged.
     pub(super) fn add_map(&mut self, old: &ClusterMap, new: &ClusterMap) {
         if old.target_node_tolerance != new.target_node_tolerance {
-            // A delta cannot express a change of `node_losses`, so clients fetch the whole map.
+            // A delta cannot express a change of `target_node_tolerance`, so clients fetch the
+            // whole map.
             self.map = DeltaChain::default();
         } else if old.epoch != new.epoch {
             let delta = MapDelta::between(old, new);

@@ -1,9 +1,9 @@
 //! One replica process of the metadata service: its stores, its Raft groups, and the listener for
-//! clients and peers.
+//! clients and peers. Group 0 holds the cluster configuration, and the other groups hold object
+//! metadata.
 //!
-//! The server runs only the metadata service, and leaves process-level decisions to its caller: it
-//! never exits the process. If a Raft core or a store fails,
-//! [`MetadataServer::wait_for_fatal_error`] resolves and the caller must exit.
+//! The server never exits the process; that decision is its caller's. If a Raft core or a store
+//! fails, [`MetadataServer::wait_for_fatal_error`] resolves and the caller must exit.
 
 #[cfg(feature = "bench")]
 pub mod bench;
@@ -80,11 +80,12 @@ pub struct MetadataServerConfig {
     pub dir: PathBuf,
     /// Number of metadata groups at bootstrap, not counting group 0. Splits add more later.
     pub index_group_count: u16,
-    /// Allows this replica to bootstrap a new cluster, with all of `peers` as members. It does so
-    /// only if no peer reports an existing cluster and the data directory holds no cluster state.
+    /// Allows this replica to bootstrap a new cluster, with all of `peers` as members. The replica
+    /// bootstraps only if no peer reports an existing cluster and the data directory holds no
+    /// cluster state.
     pub bootstrap: bool,
-    /// Marker files outside `dir`, which each replica creates once the cluster is bootstrapped. A
-    /// replica never bootstraps again while one of these files exists.
+    /// Paths of marker files outside `dir`. The replica creates these files once the cluster is
+    /// bootstrapped, and never bootstraps again while one of them exists.
     pub bootstrap_markers: Vec<PathBuf>,
     /// If the store is lost or damaged, rejoin automatically under a newly chosen id and replace
     /// the old member. With this option, `id` is only the replica's initial id.

@@ -1,7 +1,7 @@
 //! Repair throughput over the last minute, computed from the byte counters that nodes report.
 //!
-//! A node's first report only sets its baseline. A counter that decreases means that the node has
-//! restarted, and counts from zero again.
+//! A node's first report only sets its baseline. If a node's counter decreases, the node has
+//! restarted and is counting from zero again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -54,8 +54,8 @@ impl RepairRate {
 
     /// Returns bytes per second, or `None` if the rate is unknown or zero.
     pub(super) fn bytes_per_second(&self) -> Option<u64> {
-        // Exclude the idle time before repair started: measure from the last sample that still has
-        // the oldest sample's total.
+        // Exclude the idle time before repair started. The total does not change while repair is
+        // idle, so measure from the last sample whose total equals the oldest sample's.
         let (last_sample, total_at_window_start) = (self.samples.back()?, self.samples.front()?.1);
         let start_sample = self
             .samples

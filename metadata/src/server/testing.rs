@@ -33,7 +33,8 @@ pub(crate) fn free_address() -> SocketAddr {
     }
 }
 
-/// Starts a replica. Replica 1 bootstraps a cluster of all its peers.
+/// Starts a replica in a subdirectory of `dir`. Replica 1 bootstraps a cluster whose members are
+/// all of `peers`.
 pub(crate) async fn start(
     id: u64,
     peers: &BTreeMap<u64, SocketAddr>,

@@ -40,8 +40,8 @@ const PLACEMENT_GROUPS_MAX: u32 = 8;
 const INDEX_GROUPS_MAX: u16 = 4;
 const NODES_OR_DISKS_MAX: usize = 24;
 
-/// Runs a sequence of commands and queries against an object metadata group in which leases 1 and 2
-/// have been granted.
+/// Runs a sequence of commands and queries against an object metadata group in which gateway leases
+/// 1 and 2 have been granted.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
     let mut test_group = TestGroup::new();
     for (fence_number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
@@ -69,7 +69,8 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
     decoded_steps > 0
 }
 
-/// Runs a sequence of commands against group 0, and applies the resulting fences to group 1.
+/// Runs a sequence of commands against the cluster configuration group (group 0). Applies the
+/// resulting fences (numbered changes that group 0 forwards to the other groups) to group 1.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
     let (mut cluster_tables, mut test_group) = (MemoryTable::default(), TestGroup::new());
     let mut decoded_steps = 0;
@@ -173,8 +174,8 @@ impl TestGroup {
         );
     }
 
-    /// Applies a command. If it is a client command that is deduplicated by its id, and it
-    /// succeeds, checks that repeating it returns the same reply and writes no rows.
+    /// Applies a command. If it succeeds and is of a kind that is deduplicated by its id, applies
+    /// it again. The retry must return the same reply and write no rows.
     fn apply_and_check_retry(&mut self, envelope: &Envelope<IndexCommand>) {
         let (first_reply, _) = self.apply_command(envelope);
         let is_deduplicated = !matches!(

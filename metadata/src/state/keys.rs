@@ -12,9 +12,13 @@ use tenfour_types::{
 
 /// First key byte of the rows in `Space::State`.
 ///
-/// Each comment names the metadata groups that store the row, and then describes the row as "rest
-/// of the key → value". A comment without an arrow describes either the value of a row whose whole
-/// key is the tag, or the key of a row whose value is empty.
+/// Each comment first names the metadata groups that store the row. Group 0 holds the cluster
+/// configuration, and groups 1..n hold object metadata. The comment then describes the row as "rest
+/// of the key → value". Without an arrow, the row has only one of the two: either its whole key is
+/// the tag, or its value is empty.
+///
+/// A *fence* is a configuration change that group 0 propagates to the other groups. A *lease* is a
+/// gateway's session.
 pub(super) mod tag {
     /// Groups 1..n: the `GroupHead`.
     pub(in crate::state) const GROUP_HEAD: u8 = 1;
@@ -24,10 +28,10 @@ pub(super) mod tag {
     pub(in crate::state) const LEASE: u8 = 3;
     /// Groups 1..n: bucket → `BucketClosedState`.
     pub(in crate::state) const BUCKET_FENCE: u8 = 4;
-    /// Groups 1..n: epoch, placement group, shard index → the old and new disk of a placement group
-    /// slot that moved in that epoch.
+    /// Groups 1..n: epoch, placement group, shard index → the shard's old and new disk, if that
+    /// epoch's cluster map reassigned it.
     pub(in crate::state) const PLACEMENT_SLOT_MOVE: u8 = 5;
-    /// Groups 1..n: the epochs whose slot moves are still stored.
+    /// Groups 1..n: the epochs whose `PLACEMENT_SLOT_MOVE` rows are still stored.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
     /// Groups 1..n: a stripe that has overrides (shards stored outside their assigned disks).
     pub(in crate::state) const OVERRIDDEN: u8 = 7;
@@ -39,7 +43,7 @@ pub(super) mod tag {
     pub(in crate::state) const STRIPE_INDEX_PROGRESS: u8 = 10;
     /// Groups 1..n: cluster time, in milliseconds since the Unix epoch.
     pub(in crate::state) const TIME: u8 = 11;
-    /// Groups 1..n: event target, event number → undelivered `Event`.
+    /// Groups 1..n: notification target, event number → undelivered `Event`.
     pub(in crate::state) const EVENT: u8 = 12;
     /// Groups 1..n: the `EventOutbox` (event counter and per-target backlogs).
     pub(in crate::state) const EVENT_OUTBOX: u8 = 13;
@@ -66,7 +70,8 @@ pub(super) mod tag {
     pub(in crate::state) const TRIM: u8 = 22;
     /// Groups 1..n: child group → log index of the split.
     pub(in crate::state) const SPLIT_LOG_INDEX: u8 = 23;
-    /// Groups 1..n: the counts of stripes by shape (`ShapeCounter`).
+    /// Groups 1..n: the `ShapeCounter`, which counts stripes by their number of data and parity
+    /// shards.
     pub(in crate::state) const SHAPES: u8 = 24;
     /// Groups 1..n: manifest version, pin id → (empty). A pin keeps an overwritten or deleted
     /// version readable.
@@ -97,8 +102,8 @@ pub(super) mod tag {
     pub(in crate::state) const REPLY_ORDER: u8 = 40;
     /// Group 0: lost disk → id of its replacement.
     pub(in crate::state) const REPLACED_DISK: u8 = 41;
-    /// Group 0: placement group, shard index → the epoch of the slot's last move. Kept until the
-    /// slot is repaired.
+    /// Group 0: placement group, shard index → the epoch in which that shard position last moved to
+    /// another disk. Kept until the position is repaired.
     pub(in crate::state) const SLOT_MOVE_EPOCH: u8 = 42;
     /// Group 0: the `StateMark`.
     pub(in crate::state) const STATE_MARK: u8 = 43;
@@ -151,7 +156,7 @@ pub(super) mod tag {
 pub(super) mod upload_tag {
     /// In progress.
     pub(in crate::state) const OPEN: u8 = 0;
-    /// Completed; kept until the resulting object is released.
+    /// Completed; kept until the resulting object has been deleted and its data freed.
     pub(in crate::state) const COMPLETED: u8 = 1;
 }
 
@@ -167,8 +172,8 @@ pub(super) fn state_text(tag: u8, text: &str) -> Vec<u8> {
     tagged_key(tag, text.as_bytes())
 }
 
-/// Key of an event queued for an event target. If `number` is `None`, returns the prefix of all of
-/// that target's events.
+/// Key of an event queued for a notification target. If `number` is `None`, returns the prefix of
+/// all of that target's events.
 pub(super) fn event(target: &str, number: Option<u64>) -> Vec<u8> {
     let mut key = state(tag::EVENT);
     append_escaped(&mut key, target);
@@ -365,8 +370,8 @@ pub(super) fn is_valid_bucket_id(bucket: BucketId) -> bool {
 pub(super) fn noncurrent(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> {
     let mut row_key = noncurrent_of_key(bucket, key);
     if id.foreign.is_some() {
-        // Imported versions count as the oldest, so this prefix sorts them after every locally
-        // created version.
+        // Imported versions count as the oldest. These bytes sort them after every locally created
+        // version.
         row_key.extend_from_slice(&[u8::MAX; 16]);
     }
     row_key.extend_from_slice(&(!id.order).to_be_bytes());
@@ -538,8 +543,8 @@ pub(super) fn part(upload: UploadId, number: u32) -> Vec<u8> {
     row_key
 }
 
-/// Key of an item in the release queue, added by command `id` at `log_index`. `ordinal`
-/// distinguishes several items of one command.
+/// Key of an item in the release queue (data waiting to be freed), added by command `id` at
+/// `log_index`. `ordinal` distinguishes several items of one command.
 pub(super) fn release_queue_item(log_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
     let mut row_key = Vec::with_capacity(25);
     row_key.extend_from_slice(&log_index.to_be_bytes());

@@ -22,19 +22,21 @@ const ROW_WITH_ATTRIBUTES_FORMAT_VERSION: u8 = 2;
 /// is retried with this many zero bytes appended, so that the missing fields decode as empty.
 const ATTRIBUTES_PADDING_BYTES: usize = 64;
 
-/// The header row of a metadata group other than group 0. Every command reads this row, so it is
-/// kept small.
+/// The header row of an object metadata group (any group but group 0, which holds the cluster
+/// configuration). Every command reads this row, so it is kept small.
+///
+/// A *fence* is a numbered configuration change that group 0 propagates to this group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct GroupHead {
     pub(super) group: MetaGroupId,
-    /// Config version (buckets and users) as of the last fence.
+    /// Version of the bucket and user configuration, as of the last fence.
     pub(super) config: ConfigVersion,
     /// Number of the last fence applied.
     pub(super) last_fence: u64,
-    /// Map epoch as of the last fence.
+    /// Cluster map epoch as of the last fence.
     pub(super) epoch: Epoch,
-    /// The oldest cluster map epoch that a commit may be based on. The placement group slot moves
-    /// of all later epochs are still stored.
+    /// The oldest cluster map epoch that a commit may be based on. For all later epochs, this group
+    /// still stores which placement group slots (shard positions) moved to other disks.
     #[serde(rename = "moves_kept_after")]
     pub(super) oldest_accepted_epoch: Epoch,
     /// The newest epoch in which a placement group slot moved.
@@ -46,14 +48,14 @@ pub(super) struct GroupHead {
     pub(super) freed_below: u64,
 }
 
-/// The state of a lease in a metadata group other than group 0.
+/// The state of a gateway's lease (its session) in an object metadata group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LeaseRow {
     /// The number of the fence that ended the lease; `None` while the lease is live.
     pub(super) ended_by_fence: Option<u64>,
     /// The progress last reported by the lease's gateway.
     pub(super) watermark: Watermark,
-    /// The recorded replies to this lease's commands with a lower sequence number have been
+    /// For this lease's commands below this sequence number, the recorded replies have been
     /// removed.
     pub(super) replies_pruned_below: u64,
 }
@@ -91,16 +93,16 @@ pub(super) struct CompletedVersionRow {
 /// An object version that was overwritten or deleted. Kept until its data has been freed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReplacedRow {
-    /// Log index of the overwrite or delete. Once the release floor reaches this index, the version
-    /// can no longer be read, because its data may already be partly freed. While the version is
-    /// pinned, this is `u64::MAX`.
+    /// Log index of the overwrite or delete. Once `GroupHead::release_floor` reaches this index,
+    /// the version can no longer be read, because its data may already be partly freed. While an
+    /// open object handle pins the version, this is `u64::MAX`.
     pub(super) replaced_at_index: u64,
     pub(super) bucket: BucketId,
     pub(super) key: String,
     pub(super) manifest: Manifest,
 }
 
-/// An item queued for release, and its progress.
+/// An entry of the release queue, which holds data that is waiting to be freed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReleaseQueueRow {
     pub(super) item: ReleaseItem,
@@ -119,11 +121,11 @@ pub(super) enum ReleaseItem {
     Upload(UploadId),
     /// Uploaded parts that CompleteMultipartUpload did not list.
     Parts { upload: UploadId, numbers: Vec<u32> },
-    /// The row and recorded replies of an ended lease that is no longer among the most recently
-    /// ended ones.
+    /// The row and recorded replies of an ended lease. Only the most recently ended leases are
+    /// retained.
     Lease(LeaseId),
-    /// The slot moves of an old epoch. They are no longer needed, because commits based on earlier
-    /// maps are rejected.
+    /// The placement group slot moves of an old epoch. They are no longer needed, because commits
+    /// based on earlier cluster maps are rejected.
     Moves(Epoch),
     /// The pins of ended leases, and those of object keys that a split has moved to another group.
     /// `start` is the row key of the next pin to examine.

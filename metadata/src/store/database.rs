@@ -1,8 +1,8 @@
-//! The sled database that stores the Raft logs, with the extra syncs and checks that make
-//! acknowledged writes durable.
+//! The sled database that stores the Raft logs of all metadata groups, with the extra syncs and
+//! checks that make acknowledged writes durable.
 //!
-//! On-disk layout: the tree `log` maps (group, log index, chunk number) to a chunk of an entry. The
-//! tree named "notes" (the `records` field) maps (group, one-byte record type) to a small record,
+//! On-disk layout: the tree "log" maps (group id, log index, chunk number) to a chunk of an entry.
+//! The tree "notes" (the `records` field) maps (group id, one-byte record type) to a small record,
 //! such as a vote. Numbers in keys are big-endian. Each value starts with a CRC-32C that covers the
 //! key and the rest of the value. In an entry's first chunk, the chunk count follows the CRC.
 
@@ -41,7 +41,7 @@ pub(crate) struct Database {
     db: sled::Db,
     log: sled::Tree,
     records: sled::Tree,
-    /// sled's data file. Synced after each sled flush.
+    /// Synced after each sled flush.
     file: File,
     dir: PathBuf,
     archive: Arc<Segments>,
@@ -97,8 +97,8 @@ impl Database {
         };
         database.flush_and_sync()?;
         database.check_no_blobs()?;
-        // sled does not sync its configuration file, without which the database is unreadable after
-        // a power failure.
+        // sled does not sync its configuration file. Without that file, the database would be
+        // unreadable after a power failure.
         let config_file = dir.join("conf");
         for path in [config_file.as_path(), dir] {
             File::open(path)
@@ -133,8 +133,9 @@ impl Database {
         Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
-    /// Returns the sled handle, because metadata group 0 stores its tables in this database too.
-    /// Also returns a function that syncs the database file, to be called after a flush.
+    /// Returns the sled handle, which metadata group 0 needs because it stores its tables in this
+    /// database too. Also returns a function that syncs the database file; call it after each
+    /// flush.
     pub(crate) fn sled_handle_and_sync_fn(
         self: &Arc<Self>,
     ) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
@@ -142,7 +143,8 @@ impl Database {
         (self.db.clone(), Arc::new(move || database.file.sync_data()))
     }
 
-    /// Returns the archive of recently applied entries of all groups.
+    /// Returns the files of the log archive, which keeps all groups' recently applied entries for
+    /// lagging replicas.
     pub(super) fn archive(&self) -> &Arc<Segments> {
         &self.archive
     }
@@ -305,8 +307,8 @@ impl Database {
         Ok(())
     }
 
-    /// Loads and verifies the logs of all groups. Removes partly written entries left by a power
-    /// failure, which were never acknowledged.
+    /// Loads and verifies the logs of all groups. Removes entries that a power failure left partly
+    /// written; these were never acknowledged.
     pub(crate) fn load(&self) -> Result<BTreeMap<u16, LoadedLog>, StoreError> {
         let mut groups: BTreeMap<u16, LoadedLog> = BTreeMap::new();
         for item in &self.records {

@@ -1,10 +1,10 @@
 //! A replica's permanent identity, stored in a small file in its data directory, with a copy in the
-//! log store.
+//! Raft log store.
 //!
 //! The file is written once, before the replica contacts any peer. Comparing it with the copy
 //! detects a log store that was removed, or replaced with another replica's. If a directory has no
-//! identity file, the replica is new and gets a new random incarnation number. Its peers must then
-//! check that its replica id is not already in use.
+//! identity file, the replica is new and gets a new random incarnation number (see
+//! `Identity::incarnation`). Its peers must then check that its replica id is not already in use.
 
 use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS_GROUP_ID};
 use serde::{Deserialize, Serialize};
@@ -110,8 +110,8 @@ impl Identity {
                 cluster: expected.cluster,
             });
         }
-        // The stored count may exceed the configured one if the replica was restored from a backup
-        // taken after group splits.
+        // The stored group count may exceed the configured one: the replica may have been restored
+        // from a backup that was taken after metadata groups were split.
         if stored_identity.index_groups < expected.index_groups {
             return Err(IdentityError::GroupCountMismatch {
                 found: stored_identity.index_groups,
@@ -121,10 +121,11 @@ impl Identity {
         Ok(Some(stored_identity))
     }
 
-    /// Durably writes this identity to a new data directory, and returns the identity to use. It is
-    /// written to the log store first, so that the identity file never exists without that copy.
-    /// After a crash between the two writes, the copy is reused, with its incarnation. Fails if the
-    /// log store already holds Raft state or another replica's identity.
+    /// Durably writes this identity to a new data directory, and returns the identity to use. The
+    /// identity is written to the log store first, so that the identity file never exists without
+    /// that copy. After a crash between the two writes, the next call returns the copy, including
+    /// its incarnation number. Fails if the log store already holds Raft state or another replica's
+    /// identity.
     pub(crate) fn create(self, dir: &Path, database: &Database) -> Result<Self, IdentityError> {
         let io_error = |error| IdentityError::Io {
             dir: dir.to_owned(),
@@ -149,7 +150,7 @@ impl Identity {
         };
         database.put_record(PROCESS_GROUP_ID, IDENTITY_RECORD, &identity)?;
         database.flush_and_sync()?;
-        // Remove any leftover archive, because its entries belong to a different log.
+        // Remove any leftover archive of applied entries, because they belong to a different log.
         database.archive().set_limit(0);
         let temp_path = dir.join("identity.new");
         let mut file = File::create(&temp_path).map_err(io_error)?;

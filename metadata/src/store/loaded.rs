@@ -4,8 +4,8 @@ use crate::raft_types::{LogId, Vote};
 use crate::store::recent_entries::RecentEntries;
 use serde::{Deserialize, Serialize};
 
-/// Persistent record that this replica has left a group. On leaving, the replica discards all of
-/// the group's data, even entries that it had acknowledged, and keeps only its vote.
+/// Persistent record that this replica has left a metadata group. On leaving, the replica discards
+/// all of the group's data, even entries that it had acknowledged, and keeps only its vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Departure {
     /// The index in the group's log at which the replica stopped being a member.

@@ -1,8 +1,9 @@
-//! openraft's log storage for one group: a cache of the newest entries on top of the database.
+//! openraft's log storage for one metadata group: a cache of the newest entries on top of the sled
+//! database.
 //!
-//! Invariant: appended entries are readable immediately, but are acknowledged only by the writer
-//! thread, after the flush. The cache holds a contiguous tail of the log, so that a healthy group
-//! replicates and applies entries without reading from sled.
+//! Invariant: appended entries are readable immediately, but are acknowledged only after the writer
+//! thread has synced them to disk. The cache holds a contiguous tail of the log, so that a healthy
+//! group replicates and applies entries without reading from sled.
 
 use crate::raft_types::{Entry, LogId, Replica, StorageError, TypeConfig, Vote};
 use crate::store::loaded::{Departure, LoadedLog};
@@ -53,7 +54,7 @@ pub(crate) struct LogStore {
 }
 
 struct LogTail {
-    /// Index of the first entry.
+    /// Index of the first entry in the log, whether or not it is cached.
     first_index: u64,
     last_purged: Option<LogId>,
     /// Set to `last_purged` by a purge, until that purge has been persisted.
@@ -66,7 +67,7 @@ struct LogTail {
 
 impl LogTail {
     /// Returns whether the log has entry `index`, and has not been truncated since the reader
-    /// recorded `seen_truncation_count`.
+    /// recorded its `truncation_count`.
     fn is_available(&self, index: u64, truncation_count: u64) -> bool {
         truncation_count == self.truncation_count
             && index >= self.first_index
@@ -85,11 +86,12 @@ impl LogTail {
 }
 
 impl LogStore {
-    /// Creates the store from a loaded log. The vote is kept, but its `committed` flag (openraft's
-    /// sign that a quorum granted it) is cleared, so that a restarted leader does not resume
-    /// leadership. Otherwise openraft would continue in the old term, and would treat only the
-    /// entries already applied to the state machine's tables as committed. Linearizable reads would
-    /// then miss acknowledged writes that are later in the log.
+    /// Creates the store from a loaded log.
+    ///
+    /// The vote is kept, but its `committed` flag (openraft's sign that a quorum granted the vote)
+    /// is cleared. A restarted leader therefore does not resume leadership. If it did, openraft
+    /// would continue in the old term, and would treat only the already applied entries as
+    /// committed. Linearizable reads would then miss acknowledged writes that are later in the log.
     pub(crate) fn new(
         group: u16,
         database: Arc<Database>,
@@ -130,8 +132,8 @@ impl LogStore {
     }
 
     /// Makes the log consistent with state machine tables that were copied from another replica.
-    /// `last_applied` is the last entry applied to those tables. It is committed, so if the local
-    /// entry at its index differs, the log is truncated from there.
+    /// `last_applied` is the last entry applied to those tables, so it is committed. If the local
+    /// entry at that index differs, the log is truncated from there.
     pub(crate) async fn reconcile_with_copied_tables(
         &mut self,
         last_applied: Option<LogId>,
@@ -200,8 +202,8 @@ impl LogStore {
         self.appended_bytes.load(Ordering::Relaxed)
     }
 
-    /// Sets the archive size limit that all groups of the process share to `bytes_max`, and creates
-    /// this group's archive of applied entries.
+    /// Creates this group's archive of applied entries. Also sets the archive size limit, which all
+    /// groups of the process share, to `bytes_max`.
     pub(crate) fn archive(&self, bytes_max: u64) -> GroupArchive {
         self.database.archive().set_limit(bytes_max);
         GroupArchive::new(self.group, Arc::clone(self.database.archive()))
@@ -263,7 +265,7 @@ impl LogStore {
         Ok(collector.entries)
     }
 
-    /// Adds cached entries to `run`. If the next entries that `run` needs are only on disk, returns
+    /// Adds cached entries to `run`. If the next entries that it needs are only on disk, returns
     /// their range instead. Holds the lock throughout, because appends evict cached entries.
     fn extend_from_cache(&self, run: &mut EntryCollector) -> Option<Range<u64>> {
         let log = self.log.lock();
@@ -277,9 +279,10 @@ impl LogStore {
     /// Persists a pending purge. Must be called before every other write.
     ///
     /// openraft requests a purge before it has finished installing a snapshot, so this store defers
-    /// the purge until the next write. openraft issues no write during the installation, so a crash
-    /// during it leaves the old state machine tables with their complete log. If the crash comes
-    /// after the installation but before the next write, openraft repeats the purge at startup.
+    /// the purge until the next write. openraft issues no write during the installation. A crash
+    /// during the installation therefore leaves the old state machine tables with their complete
+    /// log. If the crash comes after the installation but before the next write, openraft repeats
+    /// the purge at startup.
     async fn persist_pending_purge(&self) -> Result<(), StorageError> {
         let group = self.group;
         let Some(last_purged) = self.log.lock().pending_purge.take() else {

@@ -60,8 +60,8 @@ impl MarksFile {
             }
         }
         // Older releases write the marks of all groups to the first block. If a group appears both
-        // there and in a later block, the file was last written by such a release, so the first
-        // block takes precedence.
+        // there and in a later block, such a release was the last to write the file. The first
+        // block then takes precedence.
         let groups = blocks
             .iter()
             .rev()

@@ -7,10 +7,11 @@
 //! synced. Every value has a CRC, and all are verified when the store is opened.
 //!
 //! A corrupt store is never repaired. A replica that lost any of its log must not vote, so it
-//! rejoins as a learner under a new id. sled silently drops everything after a corrupt record; to
+//! rejoins as a learner under a new id. sled silently drops everything after a corrupt record. To
 //! detect such a loss, the [`mark`] module records each group's last durable log index in a
-//! separate file. Applied entries stay in the [`archive`] for a while, for replicas that need to
-//! catch up.
+//! separate file.
+//!
+//! Applied entries stay in the [`archive`] for a while, for replicas that need to catch up.
 
 mod archive;
 mod checksum;
@@ -55,8 +56,8 @@ pub enum StoreError {
     /// durable.
     #[error("the log store in {} failed: {reason}", dir.display())]
     Io { dir: PathBuf, reason: String },
-    /// The writer thread panicked, stopped, or failed to encode an entry or to write the durability
-    /// marks. The consequences are the same as for `Io`.
+    /// The writer thread panicked or stopped, or it failed to encode an entry or to write the
+    /// durability marks (see the `mark` module). The consequences are the same as for `Io`.
     #[error("failed to write the Raft log: {reason}")]
     Writer { reason: String },
 }

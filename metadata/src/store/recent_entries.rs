@@ -23,7 +23,7 @@ impl RecentEntries {
         self.entries.front().map(|(entry, _)| entry.log_id.index)
     }
 
-    /// Extends `run` from the cache. If the next entries that `run` needs are only on disk, adds
+    /// Extends `run` from the cache. If the next entries that it needs are only on disk, adds
     /// nothing and returns their range.
     pub(super) fn copy_into_collector(&self, run: &mut EntryCollector) -> Option<Range<u64>> {
         let first_cached_index = self.first_index().unwrap_or(u64::MAX);
@@ -74,8 +74,8 @@ pub(super) struct EntryCollector {
 }
 
 impl EntryCollector {
-    /// Starts a run for `start_index..end_index`. The last entry may take the total size over
-    /// `bytes_max`.
+    /// Creates a collector for the entries in `start_index..end_index`. The last entry may take the
+    /// total size over `bytes_max`.
     pub(super) fn new(start_index: u64, end_index: u64, bytes_max: usize) -> Self {
         Self {
             entries: Vec::new(),
@@ -89,7 +89,8 @@ impl EntryCollector {
         self.next_index >= self.end_index || self.remaining_bytes == 0
     }
 
-    /// Adds entries, given with their sizes, until the run is complete or there is a gap.
+    /// Adds entries, given with their sizes, until the collector is complete or an index is
+    /// skipped.
     pub(super) fn extend(&mut self, entries: impl IntoIterator<Item = (Entry, usize)>) {
         for (entry, bytes) in entries {
             if self.is_complete() || entry.log_id.index != self.next_index {

@@ -1,5 +1,5 @@
-//! The log database's single writer thread, which batches the writes of all metadata groups in the
-//! process (group commit).
+//! The single writer thread of the Raft log database (sled). It batches the log writes of all
+//! metadata groups in the process into one sync (group commit).
 //!
 //! The thread writes all pending requests, flushes and syncs once, and only then acknowledges them.
 //! Between flushes, it deletes purged entries in small batches. After an error or a panic in sled,
@@ -21,11 +21,13 @@ use tokio::sync::{Notify, oneshot};
 
 /// Maximum number of requests per flush.
 const REQUESTS_PER_FLUSH_MAX: usize = 1024;
-/// Number of chunks of purged entries deleted between two flushes.
+/// Number of sled rows deleted at a time after a purge. A log entry is stored as one or more rows
+/// (chunks).
 const PURGE_BATCH_CHUNKS: usize = 128;
-/// Interval between batches of deletions of purged entries, while no write requests arrive.
+/// While no write requests arrive, the thread deletes one batch of purged entries per interval.
 const PURGE_INTERVAL: Duration = Duration::from_millis(2);
-/// Number of flushes between checks that sled's `blobs/` directory is empty.
+/// Number of flushes between checks that sled's `blobs/` directory is empty. sled stores oversized
+/// values there, and never syncs them.
 const FLUSHES_PER_BLOB_CHECK: u64 = 1024;
 
 pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
@@ -52,8 +54,8 @@ pub(crate) enum WriteRequest {
         last_purged: LogId,
         completion: CompletionSender,
     },
-    /// Records that the replica has left the group. If `departure.is_cleaned_up` is set, also
-    /// removes the log and keeps only the vote.
+    /// Records that this replica has left the metadata group. If `departure.is_cleaned_up` is set,
+    /// also removes the group's log, but keeps its vote.
     RecordDeparture {
         group: u16,
         departure: Departure,
@@ -139,8 +141,8 @@ impl Writer {
         }
     }
 
-    /// Records that the replica has left a group. If `departure.is_cleaned_up` is set, also removes
-    /// the log and keeps only the vote.
+    /// Records that this replica has left a metadata group. If `departure.is_cleaned_up` is set,
+    /// also removes the group's log, but keeps its vote.
     pub(crate) async fn record_departure(
         &self,
         group: u16,
@@ -181,8 +183,8 @@ struct WriterThread {
     database: Arc<Database>,
     marks: MarksFile,
     failure: Arc<WriterFailure>,
-    /// Purges whose entries have not all been deleted yet, as pairs of a group id and the log index
-    /// below which that group's entries must be deleted.
+    /// Purges whose entries have not all been deleted yet. Each is a group id and an exclusive end
+    /// index: the group's entries below that index must be deleted.
     pending_deletions: VecDeque<(u16, u64)>,
     flush_count: u64,
     flush_latency: Arc<Histogram>,
@@ -301,7 +303,9 @@ impl WriterThread {
 }
 
 impl WriterThread {
-    /// Advances the durability marks to cover `batch`, which must already be synced.
+    /// Records each group's last durable log index and vote (its durability mark) in a file outside
+    /// sled. At startup, the marks reveal whether sled has lost data. `batch` must already be
+    /// synced.
     fn update_marks(&mut self, batch: &[WriteRequest]) -> std::io::Result<()> {
         for request in batch {
             match request {

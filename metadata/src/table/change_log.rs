@@ -36,7 +36,7 @@ const FILE_ROTATION_BYTES: usize = 16 << 20;
 /// is a full one.
 const FILES_MAX: usize = 32;
 
-/// The change log of one group.
+/// The change log of one metadata group.
 pub(super) struct ChangeLog {
     dir: PathBuf,
     current_file: Mutex<CurrentFile>,
@@ -61,15 +61,15 @@ impl ChangeLog {
         }
     }
 
-    /// Records the keys that the Raft log entries `log_indexes` are about to change. A write error
-    /// is only logged.
+    /// Records the keys that the Raft log entries `log_indexes` are about to change. If the write
+    /// fails, logs a warning and drops the record.
     pub(super) fn record_changes(&self, log_indexes: &RangeInclusive<u64>, changes: &Changes) {
         let mut current_file = self.current_file.lock();
         match self.append(&mut current_file, log_indexes, changes) {
             Ok(()) => current_file.last_write_failed = false,
             Err(error) => {
-                // Make the next record start a new file, because readers stop at a partly written
-                // record.
+                // The failed write may have left a partial record, at which readers stop. So the
+                // next record must start a new file.
                 current_file.file = None;
                 if !std::mem::replace(&mut current_file.last_write_failed, true) {
                     tracing::warn!(
@@ -107,7 +107,8 @@ impl ChangeLog {
         Ok(())
     }
 
-    /// Creates a file whose first record starts at log index `first_index`.
+    /// Creates a file whose first record starts at log index `first_index`. First deletes the files
+    /// that it supersedes, and the oldest files beyond `FILES_MAX`.
     fn create_file(&self, first_index: u64) -> io::Result<File> {
         fs::create_dir_all(&self.dir)?;
         let files = self.list_files()?;
@@ -265,8 +266,8 @@ struct Record {
 }
 
 impl Record {
-    /// Passes each key to `visitor`. Returns `None` if the record is malformed. That would be a
-    /// bug, because the record's hash has already been verified.
+    /// Passes each key to `visitor`. Returns `None` if the record is malformed, which can only
+    /// result from a bug: the record's hash has already been verified.
     fn visit_keys(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
         let (mut rest, mut key) = (&*self.encoded_keys, Vec::new());
         while !rest.is_empty() {
@@ -478,8 +479,8 @@ mod tests {
         log.record_changes(&(4..=6), &changes(&["b"]));
         let file_path = dir.path().join(format!("{:016x}", 1));
         let intact_bytes = fs::read(&file_path).unwrap();
-        // A power cut tore the second record, and left the tables with entry 3, 5 or 6 as the last
-        // one applied.
+        // Simulate a power cut that tears the second record. The loop tries 3, 5 and 6 as the last
+        // Raft log entry that reached the tables.
         fs::write(&file_path, &intact_bytes[..intact_bytes.len() - 1]).unwrap();
         for (applied_index, is_covered) in [(3, true), (5, false), (6, false)] {
             let log = ChangeLog::new(dir.path().to_owned());

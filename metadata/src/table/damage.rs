@@ -1,8 +1,10 @@
-//! Detects corrupt tables on any read, and records the damage in marker files for the next start.
+//! Detects corrupt metadata tables on any read, and records the damage in marker files that survive
+//! a restart.
 //!
-//! fjall verifies every block that it reads. If a compaction hits a bad block, fjall's worker
-//! thread exits, and every later commit fails with `Poisoned`, which does not give the cause. The
-//! tables are then marked as suspect, and the next start reads every row before using them.
+//! fjall, the LSM storage engine, verifies every block that it reads. If a compaction hits a bad
+//! block, fjall's worker thread exits, and every later commit fails with `Poisoned`. That error
+//! does not give the cause, so the tables are only marked as *suspect*. When suspect tables are
+//! next opened, every row is read before they are used.
 
 use super::TableError;
 use fjall::LsmError;
@@ -12,8 +14,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// Tracks the known damage of one generation of a group's tables, that is, of one fjall database
-/// directory.
+/// Tracks the known damage of one *generation*: a fjall database directory that holds a metadata
+/// group's tables.
 pub(super) struct DamageTracker {
     /// Marker file that describes the damage.
     damage_marker: PathBuf,
@@ -66,8 +68,8 @@ impl DamageTracker {
         });
     }
 
-    /// Handles a write error. fjall's `Poisoned` error hides the original cause, which may be
-    /// corruption, so that error marks the tables as suspect.
+    /// Converts a write error, and marks the tables as suspect if it is `Poisoned`. That error
+    /// hides the original cause, which may be corruption.
     pub(super) fn on_write_error(&self, error: fjall::Error) -> TableError {
         if matches!(error, fjall::Error::Poisoned) {
             write_marker(&self.suspect_marker, "");
@@ -75,7 +77,8 @@ impl DamageTracker {
         store_error(error)
     }
 
-    /// Handles a compaction error, which may come from a read or a write.
+    /// Converts a compaction error. A compaction also reads, so any damage that the error reveals
+    /// is recorded.
     pub(super) fn on_compaction_error(&self, error: fjall::Error) -> TableError {
         if is_damage(&error) {
             self.record_damage(&error.to_string());
@@ -93,7 +96,7 @@ impl DamageTracker {
         remove_marker(&self.suspect_marker);
     }
 
-    /// Removes both marker files. Called when the tables are removed.
+    /// Called when the tables are removed.
     pub(super) fn clear(&self) {
         remove_marker(&self.suspect_marker);
         remove_marker(&self.damage_marker);

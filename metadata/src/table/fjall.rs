@@ -1,5 +1,5 @@
-//! The store of a metadata group other than group 0: one fjall database, with a keyspace for each
-//! `Space`.
+//! The store for each metadata group that holds object metadata (every group except group 0). It is
+//! one fjall LSM database, with a keyspace for each `Space`.
 //!
 //! Each commit is one batch in fjall's journal (its write-ahead log), without a sync. After a
 //! crash, the tables hold all commits up to the last checkpoint, and possibly later ones. Lost
@@ -7,16 +7,17 @@
 //!
 //! The journal is synced by a checkpoint, and before a memtable is flushed. Flushed data is
 //! therefore never newer than the end of an intact journal. If newer flushed data is found at
-//! startup, the journal has lost commits, and their rows are missing from the keyspaces that had
-//! not been flushed. This is reported as damage.
+//! startup, the journal has lost commits. Their rows are missing from the keyspaces that had not
+//! been flushed, so the store reports damage.
 //!
-//! The database is in a generation directory, `gen-<n>`, and the file `CURRENT` holds the current
-//! `n`. A snapshot is installed into the next generation and synced, and then `CURRENT` is replaced
-//! by a rename. A crash therefore leaves either the old state or the new one. The old directory is
-//! removed when its last reader has finished, or at the next start.
+//! Each installed snapshot creates a new database, called a *generation*, in the directory
+//! `gen-<n>`. The file `CURRENT` holds the current `n`. An install writes and syncs the next
+//! generation, and then replaces `CURRENT` by a rename. A crash therefore leaves either the old
+//! state or the new one. The old directory is removed when its last reader has finished, or at the
+//! next start.
 //!
 //! The store's directory may also hold the marker files `gen-<n>.damaged` and `gen-<n>.doubted`
-//! ([`DamageTracker`]), and `changed/`, which records the keys changed by each Raft log entry
+//! ([`DamageTracker`]). Its subdirectory `changed/` records the keys changed by each Raft log entry
 //! ([`ChangeLog`]).
 
 use super::change_log::{ChangeLog, ChangedKeys};
@@ -47,7 +48,7 @@ const CHANGE_LOG_DIR: &str = "changed";
 const CACHE_BYTES: u64 = 32 << 20;
 /// Size at which a memtable is flushed.
 const MEMTABLE_BYTES: u64 = 8 << 20;
-/// Total journal size per group; the minimum that fjall allows.
+/// Maximum total journal size per group. fjall accepts no lower limit.
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 /// Number of flush and compaction threads per group.
 ///
@@ -148,9 +149,9 @@ impl FjallStore {
             .map(str::to_owned)
     }
 
-    /// Returns how long full memtables have been waiting without any flush completing. The wait is
-    /// measured from the first call that observes it, so call this regularly. The result is about
-    /// zero unless flushing has stalled.
+    /// Returns how long full memtables have been waiting without any flush completing. The result
+    /// is about zero unless flushing has stalled. Call this regularly, because a wait is timed from
+    /// the first call that observes it.
     pub fn flush_stall_duration(&self, now: Instant) -> Duration {
         let (generation, mut monitor) = (self.current_generation.load(), self.flush_monitor.lock());
         let stall_durations = Space::ALL.map(|space| {
@@ -201,7 +202,7 @@ impl FjallStore {
         Arc::strong_count(&self.current_generation.load_full()) > 2
     }
 
-    /// Returns the size of the memtables.
+    /// Returns the total size of the memtables.
     #[cfg(test)]
     pub(super) fn memtable_bytes(&self) -> u64 {
         self.current_generation.load().database.write_buffer_size()
@@ -210,8 +211,9 @@ impl FjallStore {
     fn view(&self) -> SnapshotView {
         let generation = self.current_generation.load_full();
         // The order of the next two lines matters. If a commit is in progress at the second line,
-        // `pre_commit_snapshot` is set and is used, which hides the whole commit. If a commit ends
-        // between the two lines, `newest_snapshot` is used, and has all of that commit's changes.
+        // the view uses `pre_commit_snapshot`, which hides the whole commit. If a commit ends
+        // between the two lines, the view uses `newest_snapshot`, which has all of that commit's
+        // changes.
         let newest_snapshot = generation.database.snapshot();
         let pre_commit_snapshot = generation.pre_commit_snapshot.load_full();
         SnapshotView {
@@ -266,8 +268,9 @@ impl Store for FjallStore {
         let _write_guard = self.write_lock.lock();
         let old_generation = self.current_generation.load_full();
         let generation_number = old_generation.number + 1;
-        // An earlier install may have failed after it replaced `CURRENT`, which must never name a
-        // generation that is being removed or loaded.
+        // An earlier install may have failed after it pointed `CURRENT` at the next generation.
+        // Point it back first: `CURRENT` must never name a generation that is being removed or
+        // loaded.
         if generations::read_current(&self.dir).ok().flatten() != Some(old_generation.number) {
             generations::set_current(&self.dir, old_generation.number)?;
         }
@@ -311,8 +314,9 @@ impl Generation {
         })
     }
 
-    /// Loads a snapshot, and points `CURRENT` at this generation. If only the second step fails,
-    /// the generation stays on disk, because `CURRENT` may already name it.
+    /// Loads a snapshot, and points `CURRENT` at this generation. If loading fails, the generation
+    /// is removed on drop. If updating `CURRENT` fails, the generation stays on disk, because
+    /// `CURRENT` may already name it.
     fn load_and_make_current(
         &self,
         dir: &Path,
@@ -417,8 +421,11 @@ impl Generation {
         Ok(())
     }
 
-    /// Starts flushing full memtables; see [`WORKER_THREADS`]. The journal is synced first, so after a
-    /// power cut the tables may lack the last commits, but are never ahead of the journal.
+    /// Starts flushing the full memtables. [`WORKER_THREADS`] explains why this is not left to
+    /// fjall.
+    ///
+    /// Syncs the journal first, so that flushed data is never ahead of the journal after a power
+    /// cut.
     fn rotate_full_memtables(&self) -> fjall::Result<()> {
         let is_full =
             |keyspace: &&Keyspace| keyspace.tree.active_memtable().size() > MEMTABLE_BYTES;
@@ -488,7 +495,7 @@ fn keyspace_options() -> KeyspaceCreateOptions {
         )))
 }
 
-/// A consistent view; keeps its generation alive.
+/// A consistent view of the tables. It keeps its generation's directory from being removed.
 struct SnapshotView {
     snapshot: Snapshot,
     generation: Arc<Generation>,

@@ -1,5 +1,5 @@
-//! Measures how long full memtables wait to be flushed. If the flush worker has stopped, memory and
-//! journals grow until the process dies.
+//! Detects a stalled fjall flush worker, by measuring how long full memtables wait to be flushed.
+//! If the worker has stopped, memtables and journals grow until the process dies.
 
 use super::Space;
 use fjall::SeqNo;
@@ -12,9 +12,12 @@ use std::time::{Duration, Instant};
 pub(super) struct FlushStallMonitor(BTreeMap<Space, (Option<SeqNo>, Instant)>);
 
 impl FlushStallMonitor {
-    /// Returns how long a keyspace has had full memtables without flushing any. `flushed_seqno` is
-    /// `None` if no memtable awaits a flush. Otherwise it holds the keyspace's highest flushed
-    /// sequence number, or `Some(None)` if nothing has been flushed yet.
+    /// Returns how long a keyspace has had full memtables without flushing any.
+    ///
+    /// `flushed_seqno` is one of:
+    /// - `None`: no memtable awaits a flush.
+    /// - `Some(None)`: memtables are waiting, and the keyspace has never been flushed.
+    /// - `Some(Some(n))`: memtables are waiting, and `n` is the highest flushed sequence number.
     pub(super) fn observe(
         &mut self,
         space: Space,

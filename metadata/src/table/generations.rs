@@ -1,5 +1,5 @@
-//! Tracks the current generation of a group's tables, and removes old ones. A generation is a
-//! directory with one fjall database. Each installed snapshot starts a new generation.
+//! Tracks the current generation of a metadata group's tables, and removes old ones. A generation
+//! is a directory with one fjall database. Each installed snapshot starts a new generation.
 
 use super::TableError;
 use super::damage::DamageTracker;
@@ -12,12 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const CURRENT_FILE: &str = "CURRENT";
 const GENERATION_PREFIX: &str = "gen-";
 
-/// Returns a generation's directory.
 pub(super) fn generation_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{GENERATION_PREFIX}{number}"))
 }
 
-/// Returns the current generation, or `None` for a new store.
+/// Returns the current generation's number, or `None` for a new store.
 pub(super) fn read_current(dir: &Path) -> Result<Option<u64>, TableError> {
     match fs::read_to_string(dir.join(CURRENT_FILE)) {
         Ok(text) => text.trim().parse().map(Some).map_err(|_| {
@@ -44,7 +43,7 @@ pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), TableError> {
     Ok(())
 }
 
-/// Lists the generations on disk.
+/// Returns the numbers of the generations on disk.
 pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
     let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;
@@ -77,7 +76,7 @@ pub(super) fn remove(dir: &Path, number: u64) -> Result<(), TableError> {
     }
 }
 
-/// Removes a directory on drop, if `should_remove` is set.
+/// Removes a generation's directory and its damage marker files on drop, if `should_remove` is set.
 pub(super) struct DirRemover {
     pub(super) path: PathBuf,
     pub(super) damage_tracker: Arc<DamageTracker>,

@@ -21,8 +21,8 @@ const SORTED_RUN_BYTES_MAX: usize = 32 << 20;
 /// Approximate memory overhead per key.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Looks up each of `changed_keys` in `table`, and writes its value or its deletion. The table must
-/// already include all those changes.
+/// Writes an increment to `out`, with the value that each of `changed_keys` has in `table`. A key
+/// that is absent is written as a deletion. `table` must already include all those changes.
 pub fn write_increment(
     table: &(impl Table + ?Sized),
     changed_keys: &ChangedKeys,
@@ -61,9 +61,9 @@ fn write_runs(
     writer.finish()
 }
 
-/// Reads an increment, passing each chunk's changes to `visit` once the chunk's hash is verified. A
-/// later chunk may still be corrupt, so the caller must be able to discard the changes unless this
-/// returns `Ok`.
+/// Reads an increment. The stream is divided into hashed chunks, and each chunk's changes go to
+/// `visit` once its hash is verified. A later chunk may still be corrupt, so the caller must
+/// discard the changes if this function fails.
 pub fn read_increment(
     input: &mut dyn Read,
     visit: &mut dyn FnMut(Changes) -> Result<(), TableError>,

@@ -1,10 +1,11 @@
-//! Ordered key-value tables. The state machine reads and writes them, and the stores persist them.
+//! Ordered key-value tables that hold a metadata group's state. The Raft state machine reads and
+//! writes them, and a [`Store`] persists them.
 //!
 //! A [`Table`] is a read-only view, and a [`TableMut`] is writable. The state machine writes into
 //! an [`Overlay`]. A [`Store`] then commits the overlay's [`Changes`] atomically, together with the
 //! id of the applied log entry. A command that fails halfway therefore changes nothing. There are
-//! three equivalent stores: `MemoryStore` (the reference, for tests), [`SledStore`] (group 0) and
-//! [`FjallStore`] (the other metadata groups).
+//! three equivalent stores: `MemoryStore` (the reference, for tests), [`SledStore`] (group 0, which
+//! holds the cluster configuration) and [`FjallStore`] (the other metadata groups).
 //!
 //! This module does not interpret rows or read clocks.
 
@@ -45,19 +46,20 @@ pub enum Space {
     /// Raft's own rows: the last applied log id and the membership. The state machine never
     /// accesses them.
     Raft = 0,
-    /// Small bookkeeping rows, such as the group's id and config version, leases, closed buckets,
-    /// slot moves and the stripe table's secondary index. Also all of group 0's state.
+    /// Small bookkeeping rows, such as the group's id and config version, gateway leases, buckets
+    /// closed to writes, moves of key slots between groups, and the stripe table's secondary index.
+    /// Group 0 keeps all its state here.
     State = 1,
     /// Stored replies, for deduplicating retried commands. A reply is kept until the sender
-    /// publishes a watermark above the command's sequence number, which is its promise not to retry
-    /// the command.
+    /// promises not to retry the command. The sender does so by publishing a watermark above the
+    /// command's sequence number.
     Replies = 2,
     /// Object versions. Noncurrent versions and delete markers are in a separate key range from
     /// current versions.
     Objects = 3,
     /// Multipart uploads, both in progress and completed.
     Uploads = 4,
-    /// Parts of multipart uploads, and of the objects that they created.
+    /// Parts of multipart uploads in progress, and of the objects created by completed uploads.
     Parts = 5,
     /// The stripe table: one row per erasure-coded stripe, with its placement group, shard digests
     /// and live bytes.
@@ -112,7 +114,6 @@ pub enum TableError {
     /// A row cannot be decoded, or a row that another row references is missing.
     #[error("a metadata table is corrupt: {0}")]
     Corrupt(String),
-    /// An invalid snapshot.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
 }
@@ -131,12 +132,11 @@ pub enum ScanControl {
     Stop,
 }
 
-/// A visitor of rows: key and value.
+/// Callback that receives each row's key and value during a scan.
 pub type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ScanControl, TableError> + 'a;
 
 /// A view of rows that does not change while it is read.
 pub trait Table {
-    /// Returns the value of a key.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError>;
 
     /// Visits rows in key order from `start` (inclusive), until the visitor stops. Costs one seek.
@@ -150,7 +150,7 @@ pub trait Table {
 
 /// A writable table, whose writes are immediately visible to reads.
 pub trait TableMut: Table {
-    /// Sets the value of a key of 1 to 65,535 bytes.
+    /// Inserts or replaces a row. The key must be 1 to 65,535 bytes long.
     fn put(&mut self, space: Space, key: Vec<u8>, value: Vec<u8>);
     /// Removes a key, if it exists.
     fn remove(&mut self, space: Space, key: &[u8]);
@@ -181,8 +181,8 @@ pub trait Store: Send + Sync + 'static {
     ) -> Result<R, TableError>;
 
     /// Applies changes atomically, but not durably: after a crash, the store reflects some commit
-    /// between the last checkpoint and the last commit. The caller includes the applied log id in
-    /// the changes ([`Space::Raft`]), so that it knows where to resume replay.
+    /// between the last checkpoint and the last commit. The caller must include the applied log id
+    /// in the changes, under [`Space::Raft`]. After a crash, Raft log replay resumes from that id.
     fn commit(&self, changes: Changes) -> Result<(), TableError>;
 
     /// Makes all earlier commits durable. The Raft log may be purged only up to those commits.

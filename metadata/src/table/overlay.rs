@@ -9,7 +9,7 @@ use std::ops::Bound;
 
 type RowChanges = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// Rows to set (`Some`) and to remove (`None`), by space and key.
+/// Rows to set (`Some`) and to remove (`None`), by key space and key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Changes {
     spaces: [RowChanges; Space::COUNT],

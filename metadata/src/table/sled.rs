@@ -1,10 +1,11 @@
-//! The store of group 0: one sled tree, mirrored in memory.
+//! The store of metadata group 0, which holds the cluster map, buckets and users. It is one sled
+//! tree with a full in-memory copy (the *mirror*).
 //!
-//! The cluster's state (map, buckets and users) fits in memory, so reads never touch the disk. A
-//! view is consistent because it holds a lock on the in-memory copy (the mirror). A key in the tree
-//! consists of the key space's number, the row key and a chunk number. Large values are split into
-//! chunks, because sled stores values above `SLED_VALUE_BYTES_MAX` in separate files that it never
-//! syncs.
+//! Reads use only the mirror. A view is consistent because it holds the mirror's lock.
+//!
+//! Large values are split into chunks, because sled stores values above `SLED_VALUE_BYTES_MAX` in
+//! separate files that it never syncs. Each key in the tree consists of the key space's number, the
+//! row key and a chunk number.
 //!
 //! sled's own flush does not make writes durable, so the caller supplies a `sync_fn` that syncs
 //! sled's file.
@@ -20,8 +21,8 @@ use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 /// Maximum chunk size. Together with its key and sled's header, a chunk stays below
 /// `SLED_VALUE_BYTES_MAX`.
 const CHUNK_BYTES_MAX: usize = SLED_VALUE_BYTES_MAX - 2048;
-/// Size of the chunk number at the end of each key, and of the chunk count at the start of each
-/// chunk.
+/// Size of two integer fields: the chunk number that ends each sled key, and the chunk count that
+/// starts each sled value.
 const CHUNK_NUMBER_BYTES: usize = 2;
 /// Chunks per batch when installing a snapshot.
 const INSTALL_BATCH_CHUNKS: usize = 256;
@@ -46,7 +47,7 @@ struct CurrentTree {
 }
 
 impl SledStore {
-    /// Opens the tables called `name` in the database, or creates empty ones.
+    /// Opens the store called `name` in the sled database, or creates an empty one.
     pub fn open(database: sled::Db, name: &str, sync_fn: SyncFn) -> Result<Self, TableError> {
         // The first time that a process applies a sled batch, sled spins until no other sled
         // operation is running. Apply an empty batch now, while nothing else runs.

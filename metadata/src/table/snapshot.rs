@@ -48,13 +48,13 @@ pub enum SnapshotError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotSummary {
     pub rows: u64,
-    /// Length of the stream.
+    /// Total length of the stream, including its header and hashes.
     pub bytes: u64,
-    /// BLAKE3 of the content, truncated to 16 bytes. Equal tables have equal digests.
+    /// The stream's final running hash. Equal tables have equal digests.
     pub digest: [u8; HASH_BYTES],
 }
 
-/// Writes all rows of a view.
+/// Writes all rows of `table` to `out` as a snapshot stream.
 pub fn write_snapshot(
     table: &(impl Table + ?Sized),
     out: &mut dyn Write,
@@ -69,12 +69,13 @@ pub fn write_snapshot(
     writer.finish()
 }
 
-/// Returns the digest of all rows of a view. Replicas at the same log index have the same digest.
+/// Returns the digest that a snapshot of `table` would have. Replicas at the same log index have
+/// the same digest.
 pub fn digest(table: &(impl Table + ?Sized)) -> Result<[u8; HASH_BYTES], TableError> {
     Ok(write_snapshot(table, &mut std::io::sink())?.digest)
 }
 
-/// Writes a stream of rows.
+/// Writes rows in hashed chunks, for a snapshot or an incremental backup.
 pub(super) struct RowStreamWriter<'a> {
     out: &'a mut dyn Write,
     hasher: blake3::Hasher,
@@ -84,7 +85,7 @@ pub(super) struct RowStreamWriter<'a> {
 }
 
 impl<'a> RowStreamWriter<'a> {
-    /// Starts a stream with this magic number.
+    /// Writes the stream header. `magic` tells snapshots and incremental backups apart.
     pub(super) fn new(out: &'a mut dyn Write, magic: &[u8; 8]) -> Result<Self, TableError> {
         let mut writer = RowStreamWriter {
             out,
@@ -191,8 +192,8 @@ pub(super) fn read_snapshot(
     })
 }
 
-/// Reads a stream with this magic number, and passes each verified chunk to `visit`. `visit`
-/// returns the number of rows in the chunk.
+/// Reads a stream whose header must start with `magic`, and passes each verified chunk to `visit`.
+/// That callback returns the number of rows in the chunk.
 pub(super) fn read_chunks(
     input: &mut dyn Read,
     magic: &[u8; 8],
@@ -249,8 +250,8 @@ impl RowStreamReader<'_> {
         Ok(())
     }
 
-    /// Reads `length` bytes. Allocates only as data arrives, because the length is not verified
-    /// yet.
+    /// Reads `length` bytes into `chunk`. Allocates only as data arrives, because no hash has
+    /// verified that length yet.
     fn read_chunk(&mut self, length: usize, chunk: &mut Vec<u8>) -> Result<(), TableError> {
         chunk.clear();
         let bytes_read = Read::take(&mut self.input, length as u64).read_to_end(chunk)?;
@@ -329,7 +330,7 @@ pub(super) fn split_first_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
     Some((Row { space, key, value }, rest))
 }
 
-/// A row of a stream.
+/// A decoded row, borrowed from its chunk.
 pub(super) struct Row<'a> {
     pub(super) space: Space,
     pub(super) key: &'a [u8],

@@ -202,8 +202,8 @@ fn copy_dir(source_dir: &Path, destination_dir: &Path) {
     }
 }
 
-/// Builds the changes of commit `number`. They insert, replace and remove rows in several spaces,
-/// and store `number` as the last applied commit.
+/// Builds the changes of commit `number`. They insert, replace and remove rows in several key
+/// spaces, and store `number` as the last applied commit.
 fn changes_for_commit(number: u64) -> Changes {
     let base = MemoryTable::default();
     let mut overlay = Overlay::new(&base);
@@ -412,8 +412,9 @@ fn memtables_are_flushed_despite_busy_worker() {
             store
                 .commit(one_row_per_space(other_spaces, 0, 7_900_000))
                 .unwrap();
-            // While the first space's memtable is being flushed, fill the memtables of all other
-            // spaces, so that each of the small commits that follow finds them over the size limit.
+            // Start a flush of the first key space's memtable. While it runs, fill the memtables of
+            // all other key spaces. Each small commit that follows then finds those memtables over
+            // the size limit.
             store
                 .commit(one_row_per_space(first_space, 0, 9_000_000))
                 .unwrap();
@@ -709,8 +710,8 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
         "compaction should be skipped when free space is low"
     );
     let (start_time, mut merge_count, mut attempts_without_merge) = (Instant::now(), 0, 0);
-    // Keep trying for a while, since `compact_deleted` merges nothing while fjall's own compactions
-    // run.
+    // Keep trying for a while, since `compact_tombstones` merges nothing while fjall's own
+    // compactions run.
     while attempts_without_merge < 20 {
         if store.compact_tombstones(&thresholds).unwrap() {
             (merge_count, attempts_without_merge) = (merge_count + 1, 0);

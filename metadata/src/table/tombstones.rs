@@ -1,10 +1,10 @@
-//! Compacts keyspaces to reclaim the disk space of deleted rows.
+//! Compacts the keyspaces of a fjall LSM database, to reclaim the disk space of deleted rows.
 //!
 //! fjall records a deletion as a small tombstone, and merges the tombstone with its row only when
-//! an LSM level grows too large. Tombstones are so small that even deleting half of a group's rows,
-//! as a metadata group split does, triggers no compaction. The files would never shrink, and every
-//! listing would have to skip the deleted rows and their tombstones. This module forces compaction
-//! in small steps, using fjall's own leveled strategy with small level sizes.
+//! an LSM level grows too large. Tombstones are so small that deleting half of a metadata group's
+//! rows, as a split does, triggers no compaction. The files would never shrink, and every listing
+//! would have to skip the deleted rows and their tombstones. This module forces compaction in small
+//! steps, using fjall's own leveled strategy with small level sizes.
 
 use super::Space;
 use fjall::compaction::Leveled;
@@ -31,8 +31,8 @@ pub(crate) struct CompactionThresholds {
     /// During a long merge, flushed SSTables would pile up in level 0, and commits stall once that
     /// level has 20 of them.
     pub(super) level_bytes_max: u64,
-    /// Current free disk space. Compaction is skipped if a merge's output might not fit, since its
-    /// input is deleted only afterwards.
+    /// Current free disk space. A merge deletes its input only after it has written its output, so
+    /// compaction is skipped if the output might not fit.
     pub(super) free_bytes: u64,
 }
 
@@ -47,7 +47,6 @@ impl CompactionThresholds {
     }
 }
 
-/// The state of tombstone compaction.
 #[derive(Default)]
 pub(super) struct TombstoneCompactor {
     /// For each keyspace, the number of tombstones left when compaction last failed or made no
@@ -59,7 +58,7 @@ pub(super) struct TombstoneCompactor {
 
 impl TombstoneCompactor {
     /// Returns whether merges since the last call have left obsolete files, and resets the flag.
-    /// The files can be deleted once the open views are dropped.
+    /// The files can be deleted once no reader's snapshot uses them.
     pub(super) fn take_has_obsolete_files(&mut self) -> bool {
         std::mem::take(&mut self.has_obsolete_files)
     }
@@ -95,7 +94,7 @@ impl TombstoneCompactor {
             .with_l0_threshold(1)
             .with_table_target_size(thresholds.level_bytes_max)
             .with_level_ratio_policy(vec![LEVEL_RATIO]);
-        // Keep the rows that open views can still see.
+        // Keep the row versions that readers' snapshots can still see.
         let gc_seqno = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
         let (lsm_version_before, was_fjall_compacting) = (
             tree.current_version().id(),
@@ -103,10 +102,11 @@ impl TombstoneCompactor {
         );
         let result = tree.compact(Arc::new(strategy), gc_seqno);
         let has_merged = result.is_ok() && tree.current_version().id() != lsm_version_before;
-        // Give up on the remaining tombstones after an error, or if nothing was merged. A retry
-        // after an error would fail again, and leave its partial output on disk until the next
-        // start. Do not give up if nothing was merged while fjall's own compactions were running,
-        // because they lock the SSTables that they merge.
+        // Give up on the remaining tombstones in two cases:
+        // - The merge failed. A retry would fail again, and leave its partial output on disk until
+        //   the next start.
+        // - Nothing was merged, and fjall was not compacting. Its own compactions lock the SSTables
+        //   that they merge, so they can block this merge for a while.
         let overlapped_fjall_compaction = was_fjall_compacting || database.active_compactions() > 0;
         if result.is_err() || (!has_merged && !overlapped_fjall_compaction) {
             *unremovable_tombstones = tombstone_count;

@@ -1,5 +1,7 @@
-//! Tests of the conditions for bootstrapping a cluster, and of rejecting replicas that lost their
-//! stores.
+//! Tests of when a cluster may be bootstrapped, and of rejecting replicas that lost their data.
+//!
+//! After a bootstrap, each replica writes *bootstrap marker* files outside its data directory. It
+//! never bootstraps again while one of them exists.
 
 use crate::harness::{CLUSTER, Cluster, ObjectWriter, ROOT, TIMEOUT, free_address};
 use std::path::PathBuf;
@@ -120,8 +122,8 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         );
     }
 
-    // Set `bootstrap` on replica 2, which did not bootstrap the original cluster. It must fail
-    // until all its bootstrap marker files are removed.
+    // Set `bootstrap` on replica 2, which did not bootstrap the original cluster. The replica must
+    // fail to start until all its bootstrap marker files are removed.
     let start_tasks = [1, 3].map(|id| tokio::spawn(start_with_retries(cluster.config(id))));
     let config = MetadataServerConfig {
         bootstrap: true,

@@ -34,8 +34,8 @@ async fn cluster_with_table_files() -> (Cluster, ObjectWriter) {
     (cluster, writer)
 }
 
-/// Flips eight bytes in each table file of one of a group's keyspaces, or of all its keyspaces if
-/// `keyspace` is `None`.
+/// Inverts eight bytes in each SSTable file of one of a metadata group's fjall keyspaces, or of all
+/// its keyspaces if `keyspace` is `None`.
 fn corrupt_table_files(replica_dir: &Path, group: MetaGroupId, keyspace: Option<&str>) {
     let list_dir = |dir: PathBuf| {
         std::fs::read_dir(dir)
@@ -61,14 +61,14 @@ fn corrupt_table_files(replica_dir: &Path, group: MetaGroupId, keyspace: Option<
 }
 
 /// Waits until all replicas hold the same rows, restarting any that fail. Also checks that the
-/// voters are still replicas 1, 2 and 3, so that none was replaced under a new id.
+/// voters are still replicas 1, 2 and 3, which shows that no replica had to rejoin under a new id.
 async fn wait_until_replicas_match(cluster: &mut Cluster, metadata: &Metadata) {
     let deadline = Instant::now() + TIMEOUT;
     for group in metadata.index_groups() {
         loop {
             cluster.restart_failed_replicas().await;
-            // Select the digests by address, because each replica appears a second time under the
-            // proxy addresses that its peers use.
+            // Look up the digests by the replicas' direct addresses. Each replica is also listed
+            // under the addresses of the test proxies in front of it.
             let digests = metadata.digests(group).await;
             let digest_at = |address: &std::net::SocketAddr| {
                 let host_port = tenfour_types::HostPort::from(*address);
@@ -170,8 +170,8 @@ async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
-    // Stop replica 3 to keep the split pending: it cannot finish until every replica has a copy of
-    // the tables.
+    // Stop replica 3 to keep the split pending. A split cannot finish until every replica has
+    // copied the parent group's tables for the child group.
     cluster.stop(3).await;
     let (metadata, deadline) = (&writer.metadata, Instant::now() + TIMEOUT);
     let child_group = start_split(metadata, writer.group("key-7")).await;

@@ -314,7 +314,8 @@ async fn returning_replica_catches_up_from_log_archive() {
     for number in 0..90 {
         writer.write(&key_for(number), 2).await;
     }
-    // Purge the logs beyond replica 3's position, so that it can catch up only from the archive.
+    // Purge the Raft logs beyond replica 3's position. It can then avoid a snapshot only by using
+    // the log archive, which keeps purged entries.
     let last_log_indexes = |status: &MetadataStatus| -> Vec<u64> {
         let groups = status.groups().filter(|view| view.group.0 > 0);
         groups.map(|view| view.last_log_index).collect()

@@ -1,5 +1,5 @@
-//! A test cluster: replicas in temporary directories, with a proxy between each pair to simulate
-//! partitions.
+//! A test cluster of metadata replicas in temporary directories. Each pair of replicas talks
+//! through a proxy, which can simulate a partition.
 
 use futures::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ pub fn cluster_key() -> ClusterKey {
     ClusterKey::from_bytes([7; 32])
 }
 
-/// Timeout for all waits. It allows for a busy machine, and only a failing test reaches it.
+/// Timeout for all waits. It is long enough for a busy machine, so only a failing test reaches it.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub const NODE_DOWN_AFTER: Duration = Duration::from_secs(1);
@@ -81,7 +81,7 @@ impl Cluster {
     }
 
     /// Prepares three replicas without starting them. A `log_retained_entries` below 2,000 also
-    /// disables the log archive, so that lagging replicas need snapshots.
+    /// disables the archive of purged log entries, so that lagging replicas need snapshots.
     pub async fn new_unstarted(log_retained_entries: u64) -> Self {
         Self::new_unstarted_with_replicas(3, log_retained_entries).await
     }
@@ -240,8 +240,8 @@ impl Cluster {
         proxies.for_each(|(_, proxy)| proxy.reset_signal.notify_waiters());
     }
 
-    /// Limits the rate at which each peer sends to replica `id`. All connections of one peer share
-    /// the limit.
+    /// Limits the rate at which each peer sends to a replica. All connections of one peer share the
+    /// limit.
     pub fn throttle(&self, id: u64, bytes_per_second: u64) {
         self.shapers_towards(id).for_each(|link| {
             link.bytes_per_second
@@ -249,7 +249,7 @@ impl Cluster {
         });
     }
 
-    /// Returns the total bytes that the peers have sent to replica `id`.
+    /// Returns the total bytes that a replica's peers have sent to it.
     pub fn bytes_sent_to(&self, id: u64) -> u64 {
         self.shapers_towards(id)
             .map(|link| link.bytes_sent.load(Ordering::Relaxed))
@@ -291,7 +291,7 @@ impl Cluster {
     }
 }
 
-/// Returns a metadata group that has the same leader as group 0, and that leader.
+/// Returns a metadata group that has the same leader as group 0, and that leader's replica id.
 pub async fn group_sharing_leader_with_group_0(metadata: &Metadata) -> Option<(MetaGroupId, u64)> {
     let leader = wait_for_leader(metadata, MetaGroupId(0)).await;
     for group in metadata.index_groups() {
@@ -498,7 +498,7 @@ impl TrafficShaper {
     }
 }
 
-/// Forwards connections, and buffers their data during a partition.
+/// A TCP proxy that holds back the data of its connections during a simulated partition.
 struct Proxy {
     address: SocketAddr,
     partition_flag: Arc<watch::Sender<bool>>,
@@ -561,7 +561,7 @@ async fn forward(
     let mut buffer = vec![0; 64 << 10];
     while let Ok(read_len @ 1..) = reader.read(&mut buffer).await {
         snapshot_gate.wait_for_turn(&buffer[..read_len]).await;
-        // Forward in small pieces, so that connections that share a rate limit get equal turns.
+        // Forward in small packets, so that connections that share a rate limit take turns fairly.
         for packet in buffer[..read_len].chunks(8 << 10) {
             link.count_and_throttle(packet.len()).await;
             if partition_flag

@@ -42,7 +42,6 @@ fn move_command(group: MetaGroupId, from_replica: u64, to_replica: u64) -> Clust
     }
 }
 
-/// Waits until no move is in progress.
 async fn wait_until_no_group_is_moving(metadata: &Metadata) {
     let start_time = Instant::now();
     while let Some(current_move) = metadata.locations().await.unwrap().unwrap().current_move {
@@ -51,8 +50,7 @@ async fn wait_until_no_group_is_moving(metadata: &Metadata) {
     }
 }
 
-/// Waits until the replicas that run the group, and the group's voters, are both exactly
-/// `replicas`.
+/// Waits until exactly `replicas` host the metadata group, and all of them are its voters.
 async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas: &[u64]) {
     let (start_time, expected_replicas) = (
         Instant::now(),
@@ -129,8 +127,8 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
         .unwrap();
     wait_until_no_group_is_moving(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[followers[1], original_leader, 4]).await;
-    // Check that the original leader is a voter again: with `followers[1]` stopped, the group needs
-    // it for a majority.
+    // Check that the original leader is a voter again. Stop another voter, so that the group needs
+    // the original leader for a majority.
     cluster.stop(followers[1]).await;
     let written_keys = write_load.stop().await;
     assert_eq!(list_keys(&writer).await, written_keys);

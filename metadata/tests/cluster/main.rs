@@ -1,5 +1,5 @@
-//! Integration tests with three replicas in one process over loopback TCP, using only the public
-//! API.
+//! Integration tests of the metadata service, through its public API. The replicas run in one
+//! process and talk over loopback TCP.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

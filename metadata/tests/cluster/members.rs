@@ -174,8 +174,8 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     writer.write("after", 1).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(1));
 
-    // The replica keeps its new id (5) even without `replace_lost`. But if the configuration lists
-    // id 5 as another replica, the directory is rejected.
+    // The restarted replica keeps its new id (5) even without `replace_lost`. But it must refuse to
+    // start if its configuration assigns id 5 to a peer.
     cluster.stop(2).await;
     cluster.replace_lost = false;
     cluster.start_replica(2).await.unwrap();
@@ -188,8 +188,8 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
         error.to_string().contains("belongs to replica 5"),
         "{error}"
     );
-    // Nor can the directory be used by a replica that is configured with a new id, 9. If it were a
-    // copy, two replicas would vote under id 5.
+    // A replica configured with an unrelated id (9) must not start from this directory either. The
+    // directory could be a copy, and two replicas would then vote under id 5.
     let mut config = cluster.config(2);
     let address = config.peers.remove(&2).unwrap();
     (config.id, config.peers) = (9, config.peers.into_iter().chain([(9, address)]).collect());
@@ -202,8 +202,8 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
 
-    // Replica 1 always starts with `bootstrap` set, and its configuration lists none of its peers'
-    // current ids. Even so, it must rejoin instead of bootstrapping.
+    // Replica 1 always starts with `bootstrap` set, and its configuration knows its peers only by
+    // their old ids. Even so, it must rejoin instead of bootstrapping a new cluster.
     std::fs::remove_dir_all(cluster.dir(1)).unwrap();
     cluster.start_replica(1).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[4, 5, 6]).await;
@@ -420,8 +420,8 @@ async fn concurrent_joins_succeed_when_removed_replica_is_contacted_first() {
     wait_for_voters(&mut cluster, &metadata, &[3, 4, 5, 6]).await;
 }
 
-/// Starts a cluster with `replace_lost`, and purges its logs so that a rejoining replica needs a
-/// snapshot.
+/// Starts a cluster with `replace_lost` set, so that a replica that has lost its data rejoins under
+/// a new id. Purges the logs, so that a rejoining replica needs a snapshot.
 async fn start_cluster_with_replace_lost() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.replace_lost = true;
@@ -453,9 +453,9 @@ pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, S
     (MetadataServer::start(config).await.unwrap(), listen_address)
 }
 
-/// Asserts that adding a replica again writes nothing to the log. Otherwise every client retry
-/// would add a membership entry, which restarts replication, and a snapshot transfer that takes
-/// longer than the client's timeout would never finish.
+/// Asserts that adding a replica again writes nothing to the Raft log. Otherwise every client retry
+/// would add a membership entry, which restarts replication. A snapshot transfer that takes longer
+/// than the client's timeout would then never finish.
 async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
     let log_positions = async || {
         let status = fetch_status(metadata).await;
@@ -478,7 +478,8 @@ async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: Sock
     panic!("every repeated add_replica wrote to the log");
 }
 
-/// Waits until every group has exactly these voters, and no learners.
+/// Waits until every metadata group has exactly the given voters, and no learners. Restarts any
+/// replica that fails meanwhile.
 pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters: &[u64]) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -526,8 +527,8 @@ pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
     }
 }
 
-/// Triggers a purge, and waits until, in each group other than group 0, some follower has purged
-/// beyond the group's last log index in `earlier_status`.
+/// Triggers a log purge, and waits until it has passed the last log indexes in `earlier_status`.
+/// One follower per metadata group is enough. Group 0 is not checked.
 async fn purge_logs_past(cluster: &Cluster, metadata: &Metadata, earlier_status: &MetadataStatus) {
     for server in cluster.servers.values() {
         server.checkpoint().await;

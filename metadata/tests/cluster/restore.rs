@@ -60,7 +60,8 @@ async fn collect_exports(exports: Vec<Export>, backup_number: u64) -> (Catalogue
     )
 }
 
-/// Returns a backup's log position in each metadata group other than group 0.
+/// Returns the Raft log index at which a backup was taken, for each metadata group other than group
+/// 0.
 fn log_positions(catalogue: &Catalogue) -> GroupLogIndexes {
     catalogue
         .snapshots
@@ -75,7 +76,7 @@ const PERMANENT_RETENTION: Retention = Retention {
     until_ms: u64::MAX,
 };
 
-/// Adds a version with permanent Object Lock retention.
+/// Writes an object version with permanent Object Lock retention.
 async fn put_retained_version(writer: &ObjectWriter, key: &str, etag_byte: u8) -> VersionId {
     let ticket = writer.lease.allocate_command();
     let mut envelope = writer.put_command(ticket.id(), key, etag_byte, Precondition::None);
@@ -173,8 +174,8 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     for key_number in 0..40u8 {
         writer.write(&format!("key-{key_number}"), key_number).await;
     }
-    // Create buckets while the backup is taken, so that it catches configuration changes (fences)
-    // that are still propagating from group 0 to the other groups.
+    // Create buckets while the backup is taken. The backup then catches configuration changes that
+    // are still propagating from group 0 to the other metadata groups.
     let (stop_tx, stop_rx) = tokio::sync::watch::channel(false);
     let bucket_creator = tokio::spawn({
         let metadata = writer.metadata.clone();
@@ -279,7 +280,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         assert_eq!(view.manifest.etag.md5[0], key_number);
     }
     assert!(read(&metadata, &writer.bucket, "late").await.is_none());
-    // Versions, settings and object locks are restored.
+    // Check that object versions, bucket settings and Object Lock retention were restored.
     let object_lock_writer = ObjectWriter {
         metadata: metadata.clone(),
         lease: metadata.acquire_lease("vault").await.unwrap(),
@@ -323,8 +324,9 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         assert_eq!(reply, Err(IndexRejection::Locked));
         ticket.mark_decided();
     }
-    // The restore ends all earlier leases. A group rejects commands under such a lease once it has
-    // learned of this from group 0. New leases get ids that were never used.
+    // The restore ends all earlier gateway leases. Group 0 announces this to the other metadata
+    // groups, which then reject commands sent under those leases. New leases get ids that were
+    // never used.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let old_lease_put = writer.put_command(
@@ -389,7 +391,8 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
         writer
             .write(&format!("new-{backup_number}"), backup_number as u8)
             .await;
-        // Restart a different replica before each backup, so that the leader is restarted too.
+        // Restart a different replica before each backup, so that one of the restarts hits the
+        // leader.
         let restarted_id = backup_number - 1;
         cluster.stop(restarted_id).await;
         writer.write("meanwhile", backup_number as u8).await;
@@ -499,8 +502,8 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
             read_etag_byte("new-4".to_owned()).await.is_some(),
             restored_backup_number == 4
         );
-        // A restore ends the backup series, so that the next backup is a full one rather than an
-        // increment on top of the lost state.
+        // A restore ends the backup series (a full backup and its increments). The next backup must
+        // be a full one, because the state that an increment would build on is lost.
         let series = match metadata
             .cluster_query(ClusterQuery::BackupSeries)
             .await

@@ -10,9 +10,9 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, RaftTiming};
 
 const OBJECT_COUNT: u8 = 50;
 
-/// Returns a cluster in which only replica 1 is running, and only replica 1 has the acknowledged
-/// objects. Replica 3 was down when they were written, and replica 2's directory has been replaced
-/// with a copy from before the writes.
+/// Starts a cluster, writes objects, and leaves only replica 1 running. No other replica has those
+/// objects: replica 3 was down during the writes, and replica 2's directory has been rolled back to
+/// a copy from before them.
 async fn roll_back_replica_2() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;

@@ -332,7 +332,8 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         gc: gc_progress,
         ..Heartbeat::default()
     };
-    // The client learns the node's state from the map updates that it receives in the background.
+    // The client learns the node's state from the cluster map updates that it receives in the
+    // background.
     let wait_for_state = async |state: NodeState, send_heartbeats: bool| {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
@@ -371,8 +372,8 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
             .unwrap();
         tokio::time::sleep(Duration::from_millis(600)).await;
         let map = metadata.refresh_map().await.unwrap();
-        // Check only if less than `NODE_DOWN_AFTER` has passed, and otherwise retry: on a busy
-        // machine, the node may already have been marked down again.
+        // On a busy machine, `NODE_DOWN_AFTER` may already have passed, and the node is then
+        // rightly down again. In that case, skip the check and retry.
         if start_time.elapsed() < NODE_DOWN_AFTER {
             assert_eq!(
                 (map.nodes[&node].state, ClusterSuccess::Epoch(map.epoch)),
@@ -644,8 +645,8 @@ async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
         IndexResponse::PendingRelease(Some(_))
     ));
     drop(read_guard);
-    // Each published watermark frees only some of the overwritten data, depending on the group's
-    // load. Publish repeatedly until none is left.
+    // Each `publish` tells the group which reads have ended. The group then frees only some of the
+    // overwritten data, depending on its load. Publish repeatedly until none is left.
     let deadline = Instant::now() + TIMEOUT;
     while query_pending_release().await != IndexResponse::PendingRelease(None) {
         assert!(

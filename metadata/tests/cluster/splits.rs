@@ -21,7 +21,7 @@ pub async fn fetch_splits(metadata: &Metadata) -> Splits {
     }
 }
 
-/// Starts splitting a group, and returns the new group's id.
+/// Starts splitting a metadata group, and returns the id of the new (child) group.
 pub async fn start_split(metadata: &Metadata, group: MetaGroupId) -> MetaGroupId {
     match metadata
         .cluster_command(ClusterCommand::SplitGroup { group })
@@ -193,7 +193,8 @@ async fn split_under_load_loses_and_duplicates_nothing() {
     assert_eq!(list_keys(&writer).await, written_keys);
     assert!(written_keys.len() > 100, "only {} keys were written during the splits", written_keys.len());
 
-    // All data survives a full restart, including groups that are not in the configuration file.
+    // All data survives a full restart. That includes the groups created by splits, which the
+    // configuration file does not mention.
     cluster.stop_all().await;
     cluster.start_all(false).await;
     let writer = ObjectWriter {
@@ -210,7 +211,8 @@ async fn split_under_load_loses_and_duplicates_nothing() {
 }
 
 /// Waits until all replicas of `group` have the same applied index, then checks that the digests of
-/// their tables are equal. A replica that is reachable at two addresses contributes two digests.
+/// their tables are equal. There may be more digests than replicas, because a replica is listed
+/// once for each address that reaches it.
 async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
     let start_time = Instant::now();
     loop {
@@ -284,7 +286,8 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
         assert!(start_time.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // The split does not take effect until every voter has a copy of the tables.
+    // The split does not take effect until every voter has copied the parent group's tables, and
+    // replica 3 is down.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(
         fetch_splits(metadata).await.current.unwrap().phase,
@@ -302,8 +305,9 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
         .unwrap();
     assert!(reply.is_err(), "{reply:?}");
 
-    // The next split reuses the cancelled split's group id. The table copies left over under that
-    // id came from a different parent group, and must not be used.
+    // The next split gives its child the same group id as the cancelled split did. Replicas 1 and 2
+    // still have tables under that id. Those were copied from a different parent group, and must
+    // not be used.
     start_split(metadata, MetaGroupId(1)).await;
     cluster.start_replica(3).await.unwrap();
     wait_for_split(&mut cluster, &writer.metadata).await;

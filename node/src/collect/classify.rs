@@ -1,10 +1,14 @@
-//! Classifies shard copies as garbage or needed, from their stripes' states and the cluster map.
+//! Classifies the shards stored on a disk (*copies*) as garbage or needed, from their stripes'
+//! metadata rows and the cluster map. The map assigns each shard position (*slot*) of a placement
+//! group to a disk. A row can record another disk for a shard; this is a *placement override*.
 //!
 //! Invariant: the decision to tombstone a copy always uses a cluster map that was fetched after the
-//! stripe rows. A map that is newer than a row is safe to use with it, for two reasons. First, the
-//! map shows a placement group slot's move to another disk as complete only after every metadata
-//! group has committed the move. Second, a row written under an older map records each shard's
-//! actual disk as a placement override.
+//! stripe rows. Such a map can be newer than a row, which is safe for two reasons:
+//!
+//! - When a slot moves to another disk, the map shows the move as complete only after every
+//!   metadata group has committed it.
+//! - A row that was written under an older map records each shard's actual disk as a placement
+//!   override.
 
 use super::{GcError, GcWorker};
 use crate::store::StoredCopy;
@@ -15,7 +19,6 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{DiskId, MetaGroupId, ShardIndex, StripeId};
 
-/// Selects the cluster map to use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MapSource {
     /// The node's cached map. It may be stale, so use it only to find candidates for tombstoning.
@@ -24,7 +27,6 @@ pub(super) enum MapSource {
     Latest,
 }
 
-/// The result of classifying copies.
 #[derive(Default, Debug)]
 pub(super) struct Classification {
     pub(super) garbage: Vec<StoredCopy>,
@@ -109,9 +111,11 @@ impl GcWorker {
 }
 
 /// Returns whether readers may need the copy of shard `index` on `disk_id`, now or once a pending
-/// repair commits. If the stripe is still referenced, the copy is needed when a placement override
-/// points to this disk, or when the shard's placement group slot is assigned to this disk or is
-/// still being moved away from it.
+/// repair commits. If the stripe is still referenced, the copy is needed in any of these cases:
+///
+/// - A placement override points to this disk.
+/// - The shard's slot is assigned to this disk.
+/// - The shard's slot is still being moved away from this disk.
 fn is_needed(
     map: &ClusterMap,
     stripe_state: &StripeState,

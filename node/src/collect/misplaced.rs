@@ -1,7 +1,10 @@
-//! Speeds up garbage collection by skipping the copies that are on their home disk (the disk that
-//! the cluster map assigns to their placement group slot). Nearly all copies are. One metadata
-//! query lists the stripes in the disk's placement groups, which covers thousands of copies. Only
-//! the remaining copies need a lookup per stripe.
+//! Speeds up garbage collection by skipping the stored shards (*copies*) that are on their *home
+//! disk*. The cluster map assigns each shard position (*slot*) of a placement group to a disk,
+//! which is the home disk of the shards in that slot.
+//!
+//! Nearly all copies are on their home disk. One metadata query lists the stripes in the disk's
+//! placement groups, and so covers thousands of copies. Only the remaining copies need a lookup per
+//! stripe.
 //!
 //! Invariant: a copy is filtered out only if [`GcWorker::classify`] would also keep it.
 
@@ -44,16 +47,16 @@ impl DiskSlots {
 }
 
 impl GcWorker {
-    /// Returns the copies that are not on their home disk or have no stripe row. `copies` must be
-    /// sorted by stripe.
+    /// Returns the copies that are not on their home disk, or whose stripe has no metadata row.
+    /// `copies` must be sorted by stripe.
     pub(super) async fn find_copies_needing_lookup(
         &self,
         slots: &DiskSlots,
         copies: Vec<StoredCopy>,
     ) -> Result<Vec<StoredCopy>, GcError> {
-        // Return all copies if the cluster's feature level is too low for the `StripeIds` query. Do
-        // the same when a test plants the bug `VerifiedCopyNotPinned`: it is in `is_needed`, and
-        // this filter would hide it.
+        // Return all copies if the cluster's feature level is too low for the `StripeIds` query.
+        // Also return all if a test has enabled the deliberate bug `VerifiedCopyNotPinned`, because
+        // this filter would hide that bug from the test.
         if self.metadata.level() == Level::FIRST || is_planted(Bug::VerifiedCopyNotPinned) {
             return Ok(copies);
         }

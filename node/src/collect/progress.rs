@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use tenfour_metadata_client::api::cluster::GcProgress;
 
-/// Statistics of one disk's sweep, or their sum over all disks of a round.
+/// Statistics of the garbage collection of one disk, or their sum over one pass (round) over all
+/// disks. A copy is one shard as stored on one disk.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct RoundStats {
     pub(super) copies_undecided: u64,

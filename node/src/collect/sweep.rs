@@ -1,7 +1,8 @@
-//! Scans all shard copies on a disk, and tombstones the garbage.
+//! Scans all shards that are stored on a disk (*copies*), and tombstones the garbage.
 //!
-//! Invariant: from a batch's final metadata query until its tombstones are durable, the sweep holds
-//! the disk's tombstoning lock, so this node cannot tell repair that a copy on the disk exists.
+//! Invariant: the sweep holds the disk's tombstoning lock from a batch's final metadata query until
+//! the batch's tombstones are durable. While the lock is held, this node cannot tell repair that a
+//! copy on the disk exists.
 
 use super::classify::MapSource;
 use super::misplaced::DiskSlots;
@@ -25,8 +26,8 @@ const TOMBSTONE_BATCH_SIZE: usize = 512;
 pub(super) struct DiskSweep<'a> {
     pub(super) worker: &'a GcWorker,
     pub(super) store: &'a Arc<DiskStore<Buffer>>,
-    /// Notified when a disk operation exceeds `RESPONSE_TIMEOUT`, so that the round can move on to
-    /// the next disk.
+    /// Notified when a disk operation exceeds `RESPONSE_TIMEOUT`, so that the collector can move on
+    /// to the next disk.
     pub(super) stall_signal: &'a Notify,
 }
 
@@ -55,8 +56,8 @@ impl DiskSweep<'_> {
             round_stats.copies_unknown += classification.unknown_count;
             candidates.extend(classification.garbage);
             cursor = page.next;
-            // Write tombstones in batches: one tombstone record lists about seventy copies, and
-            // takes the same space if it lists only one.
+            // Write tombstones in batches. An on-disk tombstone record can list about seventy
+            // copies, and takes the same space if it lists only one.
             while candidates.len() >= TOMBSTONE_BATCH_SIZE
                 || (cursor.is_none() && !candidates.is_empty())
             {
@@ -105,8 +106,8 @@ impl DiskSweep<'_> {
             .worker
             .classify(self.store.id(), candidates, MapSource::Latest)
             .await?;
-        // Check for a metadata reset or rollback after the queries. A check before them would miss
-        // one that happens in between, and so would not prove that the responses can be trusted.
+        // Check for a metadata reset or rollback only now, after the queries. A check before them
+        // would miss a reset between the check and the queries.
         self.check_metadata_state(&classification.applied_indexes, incarnation)
             .await?;
         let keys: Vec<ShardKey> = classification.garbage.iter().map(|copy| copy.key).collect();

@@ -1,14 +1,15 @@
 //! Decides whether to trust the metadata service when it reports that a shard is not needed.
 //!
 //! A metadata service that lost its state and was reinitialised knows no stripes, and would
-//! classify every copy as garbage. One that was rolled back would classify everything written after
-//! the rollback point as garbage.
+//! classify every stored shard as garbage. One that was rolled back would classify everything
+//! written after the rollback point as garbage.
 //!
-//! Each disk therefore stores a *metadata incarnation*: the random id ([`StateMark`], or *mark*) of
-//! the metadata state that the disk first saw, and each metadata group's applied log index. If the
-//! service's mark differs or an applied index has gone backwards, garbage collection on the disk is
-//! suspended. It resumes when an operator confirms that the new state references every shard that
-//! is still needed. The confirmation assigns a new mark, so that a later rollback is detected too.
+//! Each metadata state has a random id, called its *mark* ([`StateMark`]). Each disk stores a
+//! *metadata incarnation*: the mark that the disk first saw, and each metadata group's applied log
+//! index. If the service's mark differs or an applied index has gone backwards, garbage collection
+//! on the disk is suspended. It resumes when an operator confirms that the new state references
+//! every shard that is still needed. The confirmation assigns a new mark, so that a later rollback
+//! is detected too.
 //!
 //! Invariant: a state that was once distrusted does not become trusted merely because its log
 //! indexes catch up.
@@ -24,9 +25,11 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{DiskId, Epoch, MetaGroupId};
 
-/// Detects a reinitialised metadata service: returns a disk that has served the cluster before but
-/// is missing from the service's map. Returns `None` if the metadata was restored from a backup
-/// (which may predate the disk), or if an operator has confirmed the current metadata state.
+/// Detects a reinitialised metadata service. Returns a disk that has served the cluster before but
+/// is missing from the service's cluster map.
+///
+/// Returns `None` if the metadata was restored from a backup, because the backup may predate the
+/// disk. Also returns `None` if an operator has confirmed the current metadata state.
 pub(crate) async fn find_disk_unknown_to_metadata(
     disks: &OpenDisks,
     metadata: &Metadata,
@@ -113,7 +116,8 @@ impl GcWorker {
 
 impl DiskSweep<'_> {
     /// Returns the metadata incarnation stored on the disk, or `None` if the disk does not trust
-    /// the current metadata state. A disk that has no stored incarnation adopts the current one.
+    /// the current metadata state. Stores a new incarnation if the disk has none, or if an operator
+    /// has confirmed the current state.
     pub(super) async fn trusted_incarnation(&self) -> Result<Option<MetadataIncarnation>, GcError> {
         let state_mark = self.worker.get_or_assign_state_mark().await?;
         match self
@@ -124,8 +128,8 @@ impl DiskSweep<'_> {
                 return Ok(Some(incarnation));
             }
             Ok(None) => {}
-            // This metadata state was rolled back: `check_metadata_state` saw an applied index go
-            // backwards, and recorded that by storing the bitwise complement of the mark.
+            // This metadata state was rolled back. `check_metadata_state` saw an applied index go
+            // backwards, and recorded the rollback by storing the bitwise complement of the mark.
             Ok(Some(MetadataIncarnation {
                 state_mark: stored_mark,
                 ..
@@ -161,8 +165,8 @@ impl DiskSweep<'_> {
 
     /// Checks that the metadata service still has the mark in `incarnation`, and that none of
     /// `applied_indexes` is below the index recorded there. On success, records `applied_indexes`
-    /// in `incarnation`. If an index has gone backwards, persistently marks the state as untrusted
-    /// on the disk.
+    /// in `incarnation`. If an index has gone backwards, records on the disk that this metadata
+    /// state is untrusted.
     pub(super) async fn check_metadata_state(
         &self,
         applied_indexes: &BTreeMap<MetaGroupId, u64>,

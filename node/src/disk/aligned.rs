@@ -13,7 +13,8 @@ pub struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    /// Allocates a buffer of `bytes` rounded up to whole blocks, and of at least one block.
+    /// Allocates a zeroed buffer. Its length is `bytes` rounded up to a multiple of `BLOCK_BYTES`,
+    /// and at least one block.
     ///
     /// # Panics
     /// If `bytes` exceeds the address space.
@@ -34,8 +35,8 @@ impl AlignedBuffer {
 impl Deref for AlignedBuffer {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: `start` is this buffer's own zero-initialised allocation of that size, and the
-        // slice borrows `self`.
+        // SAFETY: `start` points to this buffer's own zero-initialised allocation of
+        // `layout.size()` bytes, and the slice borrows `self`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.layout.size()) }
     }
 }

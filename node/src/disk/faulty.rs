@@ -1,7 +1,7 @@
 //! An in-memory disk with fault injection, for tests.
 //!
 //! The disk tracks flushed and unflushed data separately. [`FaultyDisk::after_power_cut`] returns
-//! the disk as a power cut would leave it: flushed data and flushed directory entries survive, and
+//! the disk as a power cut would leave it. Flushed data and flushed directory entries survive, and
 //! a seed decides which unflushed blocks survive too. As on Linux, a failed flush loses the data
 //! that it should have flushed, and the next flush succeeds.
 
@@ -23,7 +23,8 @@ pub struct FaultyDisk {
     index_dir: PathBuf,
 }
 
-/// An open file of a [`FaultyDisk`]; it stays usable after being unlinked.
+/// An open file of a [`FaultyDisk`], identified by its inode number. It stays usable after being
+/// unlinked.
 pub struct FaultyFile(u64);
 
 /// The faults to inject.
@@ -43,8 +44,8 @@ pub struct Faults {
     pub fail_reads: bool,
     /// Reads that touch this offset, in any file, fail with `EIO`.
     pub unreadable_offset: Option<u64>,
-    /// `(segments, count)`: the next `count` reads from segment files numbered below `segments`
-    /// fail with `EIO`.
+    /// A pair `(segment_number_limit, read_count)`. The next `read_count` reads from segment files
+    /// with a number below `segment_number_limit` fail with `EIO`.
     pub fail_segment_reads: (u32, u32),
     /// The next operation of this kind panics, to simulate a bug.
     pub panic_on: Option<DiskOp>,
@@ -89,7 +90,8 @@ struct FileContents {
 }
 
 impl FaultyDisk {
-    /// Creates an empty disk. The shard index keeps its files in the real directory `index_dir`.
+    /// Creates an empty disk. `index_dir` is a real directory for the files of the shard index,
+    /// which do not go through this disk.
     pub fn new(index_dir: &Path) -> Self {
         Self {
             state: Arc::default(),
@@ -108,7 +110,7 @@ impl FaultyDisk {
         (state.write_count, state.flush_count)
     }
 
-    /// Returns the number of ranges read so far.
+    /// Returns the number of reads so far. Each range in a batch counts as one read.
     pub fn read_count(&self) -> u64 {
         self.state.lock().read_count
     }
@@ -230,8 +232,8 @@ impl State {
     }
 }
 
-/// Advances a one-shot fault's countdown by one operation, and returns whether the fault fires now.
-/// It fires when the countdown is already 0, which also resets it to `None`.
+/// Counts one operation against a one-shot fault, and returns whether the fault fires now. The
+/// fault fires if `countdown` is already 0, and `countdown` then becomes `None`.
 fn count_down_to_fault(countdown: &mut Option<u32>) -> bool {
     match countdown {
         Some(0) => {
@@ -275,7 +277,7 @@ impl Disk for FaultyDisk {
     fn truncate(&self, file: &FaultyFile, bytes: u64) -> io::Result<()> {
         let (mut state, length) = (self.state.lock(), bytes as usize);
         let file = state.files.get_mut(&file.0).ok_or_else(eio)?;
-        // Truncate the durable copy too: a file system may persist the new length without a flush.
+        // Truncate `durable_bytes` too: a file system may persist the new length without a flush.
         file.visible_bytes.truncate(length);
         file.durable_bytes.truncate(length);
         file.dirty_offsets.retain(|offset| *offset < length);

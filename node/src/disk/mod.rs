@@ -24,7 +24,7 @@ pub use real::{RealDisk, RealEngine, RealFile};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Offsets, lengths and addresses of every transfer are multiples of this.
+/// The file offset, length and buffer address of every read and write must be a multiple of this.
 pub const BLOCK_BYTES: usize = tenfour_types::limits::RECORD_ALIGN_BYTES;
 
 /// A directory of files on one disk.
@@ -47,9 +47,7 @@ pub trait Disk: Send + Sync + 'static {
     fn lock(&self, file: &Self::File) -> io::Result<()>;
     /// Returns the names of the directory's files and subdirectories.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Renames a file.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Makes creations, renames and removals durable (`fsync` of the directory).
     fn flush_dir(&self) -> io::Result<()>;
@@ -57,9 +55,10 @@ pub trait Disk: Send + Sync + 'static {
     fn identity(&self, name: &str) -> io::Result<FileIdentity>;
     /// Bytes that can still be allocated.
     fn free_bytes(&self) -> io::Result<u64>;
-    /// Returns the directory for the shard index's files, which have no durability guarantee.
+    /// Returns the directory for the files of the shard index, which records where each shard is
+    /// stored. Those files have no durability guarantee.
     fn index_dir(&self) -> PathBuf;
-    /// Returns the disk's directory, for messages.
+    /// Returns the disk's directory, for use in log and error messages.
     fn dir(&self) -> PathBuf {
         self.index_dir()
             .parent()
@@ -79,8 +78,9 @@ pub trait Engine: Send {
     /// Writes `parts` contiguously at `offset`. After an error, the range's contents are undefined.
     /// Lengths, offset and addresses must be multiples of [`BLOCK_BYTES`].
     fn write(&mut self, file: &Self::File, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
-    /// Extends the file, which must end at `start`, to `end`. The new range reads as zeroes, but no
-    /// zeroes are written. Fails with `Unsupported` if the file system cannot do that.
+    /// Extends the file from its current length, `start`, to `end` (`fallocate`). The new range
+    /// reads as zeroes, although no zeroes are written. Fails with `Unsupported` if the file system
+    /// cannot do that.
     fn allocate(&mut self, file: &Self::File, start: u64, end: u64) -> io::Result<()>;
     /// Reads each range completely, or sets that range's `result` to an error. A range beyond the
     /// end of the file fails with `UnexpectedEof`.
@@ -102,7 +102,7 @@ pub struct Read<'a, File> {
 /// Identifies a file independently of its name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FileIdentity {
-    /// The file system's device.
+    /// The id of the device that holds the file system (`st_dev`).
     pub device: u64,
     pub inode: u64,
     /// Number of hard links.
@@ -118,7 +118,8 @@ pub struct IoMode {
     pub uses_io_uring: bool,
 }
 
-/// Zeroes the range from `start` to `end` in one vectored write that repeats `zeroes`.
+/// Zeroes the range from `start` to `end` with one vectored write, which uses the buffer `zeroes`
+/// as often as needed.
 pub(crate) fn write_zeroes<E: Engine>(
     engine: &mut E,
     file: &E::File,
@@ -136,7 +137,6 @@ pub(crate) fn write_zeroes<E: Engine>(
     engine.write(file, start, &parts)
 }
 
-/// Reads one range.
 pub(crate) fn read_one<E: Engine>(
     engine: &mut E,
     file: &E::File,

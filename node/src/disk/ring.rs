@@ -2,8 +2,8 @@
 //! is not an event loop.
 //!
 //! Writes do not use the ring, because the kernel would hand large `O_DIRECT` writes to its worker
-//! threads. A group commit writes one contiguous range, so a single `pwritev` achieves the same
-//! parallelism for half the CPU time.
+//! threads. The store commits each batch of writes as one contiguous range. For such a range, a
+//! single `pwritev` achieves the same parallelism as the ring for half the CPU time.
 //!
 //! Invariant: `read` does not return, or release its buffers, until every submitted read has
 //! completed.
@@ -29,16 +29,19 @@ pub(super) struct ReadRange<'a> {
 
 impl Ring {
     /// Creates a ring, or returns `None` if the kernel forbids `io_uring` or lacks
-    /// `IORING_OP_READ`. Linux 5.1 added `io_uring`, but that opcode and opcode probing came only
-    /// in 5.6 (io_uring_enter(2)). Without this check, every read on Linux 5.1 to 5.5 would fail
-    /// with `EINVAL`, and the disk would appear damaged.
+    /// `IORING_OP_READ`.
+    ///
+    /// Linux 5.1 added `io_uring`, but that opcode and opcode probing came only in 5.6
+    /// (io_uring_enter(2)). Without this check, every read on Linux 5.1 to 5.5 would fail with
+    /// `EINVAL`, and the disk would appear damaged.
     pub(super) fn new() -> Option<Self> {
         let (ring, mut probe) = (IoUring::new(QUEUE_DEPTH).ok()?, Probe::new());
         ring.submitter().register_probe(&mut probe).ok()?;
         supports_read_opcode(&probe).then_some(Self(ring))
     }
 
-    /// Reads all ranges; each has its own result.
+    /// Reads all ranges, and stores each outcome in that range's `result`. A short or interrupted
+    /// read is repeated with `pread`.
     pub(super) fn read(&mut self, ranges: &mut [ReadRange<'_>]) {
         let mut results = vec![0; ranges.len()];
         let entries: Vec<_> = ranges

@@ -1,5 +1,5 @@
-//! Finds all nodes and metadata replicas of a cluster whose metadata service is unavailable,
-//! starting from any of its nodes.
+//! Finds all nodes and metadata replicas of a cluster whose metadata service is unavailable. The
+//! search can start from any node of the cluster.
 
 use super::nodes::{NodeAddress, open_domain_for};
 use crate::peer::{Peer, RESPONSE_TIMEOUT};
@@ -21,9 +21,9 @@ pub struct DiscoveredCluster {
     pub topology: Option<Topology>,
 }
 
-/// Asks the seed nodes for their stored topology, then asks the nodes listed in the newest
-/// topology, and so on until no new address is found. One seed is enough even if its topology is
-/// stale, provided that the topology lists a node that still exists.
+/// Requests the stored topology from each seed node. Then does the same for the nodes listed in the
+/// newest topology, and repeats until no new address is found. One seed is enough even if its
+/// topology is stale, provided that the topology lists a node that still exists.
 pub async fn discover(
     cluster: ClusterId,
     cluster_key: &ClusterKey,

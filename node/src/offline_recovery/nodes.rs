@@ -61,8 +61,10 @@ impl NodeAddress {
 
 impl RecoveryDisks {
     /// Connects to these nodes, and opens their disks for reading. Also returns a (node name,
-    /// reason) pair for each node or disk that failed. Reading from the disks later blocks the
-    /// calling thread, and requires the tokio runtime that ran this function to be still running.
+    /// reason) pair for each node or disk that failed.
+    ///
+    /// Reads from the returned disks block the calling thread. They use the tokio runtime that ran
+    /// this function, so that runtime must still be running.
     pub async fn from_nodes(
         cluster: ClusterId,
         cluster_key: ClusterKey,
@@ -392,7 +394,8 @@ impl RecoverySource for RemoteDisk {
         limit: usize,
     ) -> Result<CopyPage, RecoverySourceError> {
         match self.node.runtime.block_on(self.fetch_page(cursor, limit)) {
-            // Already logged by `with_retries`.
+            // Treat the disk of an unreachable node as empty. `with_retries` has already logged the
+            // failure.
             Err(FetchError::ConnectionLost) => Ok(CopyPage::default()),
             page => page.map_err(RecoverySourceError::Remote),
         }

@@ -1,4 +1,8 @@
 //! Determines from a cluster map which shards of a stripe belong on this node's disks.
+//!
+//! Each stripe belongs to a placement group, which has one slot per shard index. The map assigns
+//! each slot to a disk, called the shard's home disk. After a reassignment, the slot is "moving"
+//! until repair has brought all its shards to the new disk.
 
 use super::postponed::FailedShards;
 use crate::stripe_table::{RowScan, ScanFallback};
@@ -14,8 +18,8 @@ pub(super) struct ShardToRepair {
     pub(super) index: ShardIndex,
     /// The disk that the cluster map assigns to the shard's slot in its placement group.
     pub(super) home_disk: DiskId,
-    /// The disk that holds the shard instead of its home disk, if the stripe row records such a
-    /// placement override.
+    /// The disk that holds the shard instead of its home disk, if any. The stripe's metadata row
+    /// records this as a placement override.
     pub(super) override_disk: Option<DiskId>,
 }
 
@@ -62,8 +66,9 @@ impl<'a> RepairAssignment<'a> {
         &self.moving_slots
     }
 
-    /// Returns whether `new_map` moves a slot from a lost disk (or a node that is out) to this
-    /// node, and this assignment neither includes nor has postponed that slot.
+    /// Returns whether `new_map` gives this node new repair work because of a loss. That is the
+    /// case if a slot moves here from a lost disk or from a node that is out, and this assignment
+    /// neither includes nor postpones that slot.
     pub(super) fn has_uncovered_losses(&self, new_map: &ClusterMap) -> bool {
         let is_source_lost = |source: &DiskId| {
             let node = new_map
@@ -120,8 +125,8 @@ impl<'a> RepairAssignment<'a> {
             .collect()
     }
 
-    /// Starts a scan of the stripe rows for which [`RepairAssignment::needed_shards`] is non-empty.
-    /// The scan may return other rows too.
+    /// Starts a scan of the stripe table. The scan returns every row for which
+    /// [`RepairAssignment::needed_shards`] is non-empty, and may return other rows too.
     pub(super) fn scan_rows(&self, metadata: &Metadata) -> RowScan {
         let fallback = if self.moving_slots.is_empty() {
             ScanFallback::WithOverrides

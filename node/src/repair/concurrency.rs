@@ -1,9 +1,9 @@
 //! Adapts the number of concurrent stripe repairs, so that repair uses only the disk and network
 //! capacity that clients leave idle.
 //!
-//! This node does not know the load on the disks, links and CPUs involved, so it uses repair
-//! latency as the signal. Concurrency grows while most repairs take little longer than the fastest
-//! one. It shrinks, down to a minimum, when most take several times as long.
+//! This node cannot see the load on the disks, network links and CPUs that a repair uses, so it
+//! takes repair latency as the signal. Concurrency grows while most repairs are nearly as fast as
+//! the fastest one. It shrinks, down to a minimum, when most repairs take several times as long.
 //!
 //! Stripes that can survive at most one further node loss always get the maximum concurrency. So do
 //! all stripes if an operator has set `repair_bandwidth`.
@@ -21,18 +21,18 @@ const MAX_STRIPES_PER_DISK: usize = 24;
 ///
 /// Rebuilding a shard reads ten others, so ten times this amount is being read. In a small cluster,
 /// each disk then has about eight large shard reads queued, which is a full batch for its reader
-/// thread. A higher limit would not be faster. It would only cause more page faults on all nodes,
-/// and those cost more than the reconstruction itself.
+/// thread. A higher limit would not be faster: it would only cause more page faults on all nodes,
+/// and page faults cost more than the reconstruction itself.
 const MAX_BYTES_PER_DISK: usize = 8 << 20;
-/// A repair counts as slow if it takes more than this many times as long as the fastest one, plus
-/// `SLOW_MARGIN`.
+/// A repair counts as slow if its latency exceeds `fastest latency * SLOW_FACTOR + SLOW_MARGIN`.
 const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN: Duration = Duration::from_millis(20);
-/// A repair's latency is compared with the fastest repair of the current and the previous time
-/// window. This is the length of a window.
+/// Length of the time windows in which the fastest repair is tracked. Each repair is compared with
+/// the fastest repair of the current and the previous window.
 const BASELINE_WINDOW: Duration = Duration::from_secs(600);
-/// Stripes up to `URGENT_RANK_MAX` can survive at most one further node loss, and get the maximum
-/// concurrency. Stripes of `AT_RISK_RANK` can survive exactly two, and get twice the current limit.
+/// A stripe's urgency rank is 1 plus the number of further node losses that it can survive. Stripes
+/// whose rank is at most `URGENT_RANK_MAX` get the maximum concurrency. Stripes whose rank is
+/// `AT_RISK_RANK` get twice the current limit.
 const URGENT_RANK_MAX: usize = 2;
 const AT_RISK_RANK: usize = 3;
 
@@ -61,8 +61,8 @@ pub(super) struct ConcurrencyLimit {
 }
 
 impl ConcurrencyLimit {
-    /// `is_adaptation_disabled` disables adaptation. It is set when the operator has configured a repair
-    /// bandwidth.
+    /// `is_fixed` keeps the limit at its maximum. It is set when the operator has configured a
+    /// repair bandwidth.
     pub(super) fn new(disk_count: usize, is_fixed: bool) -> Self {
         Self {
             min_stripes: disk_count.max(2),

@@ -5,10 +5,10 @@
 //! disk must be rebuilt on other disks of the same node. Reconstructing them locally would pull ten
 //! times the lost data over that node's network links. The node therefore spreads the work over as
 //! many helpers as it can keep busy. It reconstructs a shard itself only if the helpers fail, for
-//! example because they have no memory for it.
+//! example because they lack memory.
 //!
 //! Invariants: a helper stores nothing, and the requesting node accepts a shard only if it matches
-//! the digest in the stripe's row.
+//! the digest in the stripe's metadata row.
 
 use super::resources::RepairResources;
 use super::sources::{
@@ -96,8 +96,9 @@ impl ReconstructionHelper {
                     Err(returned_memory) => memory = returned_memory,
                 }
             }
-            // Every input passed verification, so one of them was already wrong when it was stored.
-            // The requesting node will try other inputs.
+            // Every input shard matches its checksums, but the result is wrong. One input must
+            // therefore have been wrong already when it was stored. The requesting node will try
+            // other inputs.
             Err(FetchError::WrongShard)
         });
         reconstruction
@@ -137,8 +138,7 @@ fn reconstruct_and_verify(
     })
 }
 
-/// For each helper that this node has used, the reconstructions that this node has outstanding
-/// there.
+/// The load that this node currently puts on each helper that it has used.
 #[derive(Default)]
 pub(super) struct HelperLoads(Mutex<BTreeMap<NodeId, HelperLoad>>);
 

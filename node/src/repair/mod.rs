@@ -1,19 +1,21 @@
 //! Repair: ensures that every shard that belongs on this node is present here.
 //!
-//! **Division of work.** Each shard has one *home disk*: the disk that the cluster map assigns to
-//! the shard's slot in its placement group. The node with that disk repairs the shard, so no two
-//! nodes repair the same shard and no coordinator is needed. When a disk is lost, its slots are
-//! reassigned to other disks, whose nodes rebuild the shards in parallel.
+//! **Division of work.** Each stripe belongs to a placement group, which has one *slot* per shard
+//! index. The cluster map assigns each slot to a disk, which is the *home disk* of the slot's
+//! shards. The node with that disk repairs those shards, so no two nodes repair the same shard and
+//! no coordinator is needed. When a disk is lost, its slots are reassigned to other disks, whose
+//! nodes rebuild the shards in parallel.
 //!
 //! Repair looks for three kinds of shards:
 //!
 //! - Shards of slots that are moving to this node.
 //! - Shards that were written to a disk other than their home ([`tenfour_types::Override`]).
-//! - Local copies that a read found damaged.
+//! - Local shards that a read found damaged.
 //!
 //! Stripes that can survive the fewest further losses come first. A shard whose home disk is full
-//! stays on another disk; [`spread`] keeps such shards of one stripe on different nodes. A lost
-//! shard is usually reconstructed by a node that holds another shard of its stripe ([`help`]).
+//! stays on another disk. If a stripe has several such shards, [`spread`] keeps them on different
+//! nodes. A lost shard is usually reconstructed by a node that holds another shard of its stripe
+//! ([`help`]).
 //!
 //! **Why it is safe** with concurrent PUTs, overwrites, DELETEs and map changes is explained in
 //! `docs/adr/0005-repair.md`. In short:
@@ -63,11 +65,11 @@ use tenfour_types::Scaled;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Interval between scans for shards that are not on their home disks. A new cluster map triggers a
-/// round (one repair pass) immediately.
+/// Interval between repair rounds while the cluster map is unchanged. A round is one pass over the
+/// shards that belong on this node. A new cluster map triggers a round immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Intervals between runs of `spread_shards`, which relocates shards whose home disks are full. The
-/// first interval follows a run that moved shards, and the second a run that moved none.
+/// Delay until the next run of `spread_shards`, which relocates shards whose home disks are full.
+/// The first value applies if the last run moved any shards, and the second if it moved none.
 const SPREAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 /// Retry interval while the metadata groups are still committing a map change.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

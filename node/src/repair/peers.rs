@@ -1,4 +1,5 @@
-//! Connections to the nodes that repair fetches from, opened on demand and kept for one round.
+//! Connections to the nodes from which repair fetches shards. They are opened on demand, and kept
+//! for one repair round (one pass over this node's shards).
 
 use crate::config::NodeConfig;
 use crate::peer::Peer;
@@ -18,8 +19,8 @@ pub(super) struct PeerConnections {
     domain: Domain,
     hello: Hello,
     /// Each node's connection, with the time of the last connection attempt. A round may take
-    /// hours, so a failed connection is retried once [`RECONNECT_DELAY`] has passed since that
-    /// time.
+    /// hours, so a failed connection is retried, but no sooner than [`RECONNECT_DELAY`] after the
+    /// last attempt.
     connections: tokio::sync::Mutex<HashMap<NodeId, (Instant, PeerCell)>>,
 }
 
@@ -98,7 +99,6 @@ impl PeerConnections {
         None
     }
 
-    /// Ends all connections.
     pub(super) async fn close(&self) {
         for (_, (_, peer_cell)) in self.connections.lock().await.drain() {
             if let Some(Some(peer)) = peer_cell.get() {

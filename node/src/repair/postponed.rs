@@ -1,12 +1,14 @@
-//! Postpones the retry of shards that a round failed to repair. A retry is expensive and usually
-//! fails again: it rereads every shard of a placement group slot, or reads nine shards of a stripe
-//! only to find that no tenth is available.
+//! Postpones the retry of shards that a repair round (one pass over this node's shards) failed to
+//! repair. A retry is expensive and usually fails again. It may reread every shard of a placement
+//! group slot, or read nine shards of a stripe only to find that no tenth is available.
 //!
-//! All postponed shards are retried when the map changes or a local disk has space again, and
-//! otherwise with exponential backoff. The backoff does not delay shards that become damaged, or
-//! are written outside their home disks, in the meantime.
+//! All postponed shards are retried when the cluster map changes or a local disk has space again.
+//! Otherwise they are retried with exponential backoff. The backoff applies only to the shards that
+//! failed: shards that are newly damaged, or newly written to a disk other than their assigned one,
+//! are repaired without delay.
 //!
-//! Invariant: the move of a slot that has postponed shards is never reported as complete.
+//! Invariant: if a slot is moving to this node and has postponed shards, its move is never reported
+//! as complete.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
@@ -17,8 +19,9 @@ use tokio::time::Instant;
 
 /// Initial and maximum backoff.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// Maximum number of failed shards that are remembered individually. Beyond this limit, failed
-/// shards that have a placement override are retried in every round, without backoff.
+/// Maximum number of failed shards that are remembered individually. A further failed shard is
+/// retried in every round, without backoff, if it has a placement override (it is stored on a disk
+/// other than its assigned one).
 const TRACKED_SHARDS_MAX: usize = 1 << 18;
 
 /// Shards that could not be repaired.
@@ -84,8 +87,8 @@ impl PostponedShards {
     }
 
     /// Records the failures of a round, and starts or doubles the backoff. Call this only for a
-    /// round that skipped no postponed shards. If a round did skip some, its new failures are not
-    /// recorded, and so are retried in the next round.
+    /// round that skipped no postponed shards. The failures of any other round go unrecorded, so
+    /// the next round retries those shards.
     pub(super) fn record(
         &self,
         conditions: RetryConditions,

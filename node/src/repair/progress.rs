@@ -11,7 +11,8 @@ pub(super) struct RepairCounters {
     shards_rebuilt: AtomicU64,
     bytes_rebuilt: AtomicU64,
     bytes_read: AtomicU64,
-    /// The number of disks that were in service at the start of the last complete round.
+    /// The number of disks that were in service at the start of the last complete round (one repair
+    /// pass over this node's shards).
     pub(super) checked_disk_count: AtomicUsize,
     /// The current round's start time, and the value of `bytes_rebuilt` at that time. `None`
     /// between rounds.
@@ -35,7 +36,8 @@ impl RepairCounters {
         self.shards_remaining.store(shard_count, Ordering::Relaxed);
     }
 
-    /// Records that `shard_count` more shards are now on their home disks.
+    /// Records that `shard_count` more shards are now on the disks that the cluster map assigns to
+    /// them.
     pub(super) fn record_shards_at_home(&self, shard_count: usize) {
         let subtract = |remaining: u64| Some(remaining.saturating_sub(shard_count as u64));
         // Cannot fail: the closure always returns `Some`.

@@ -1,9 +1,13 @@
-//! Repairs one stripe. Each shard that belongs on this node and has no intact local copy is copied
-//! from another disk, or reconstructed from ten other shards.
+//! Repairs one stripe. A shard needs repair if its home disk (the disk that the cluster map assigns
+//! to it) is on this node, and has no intact copy of it. Such a shard is copied from another disk,
+//! or reconstructed from ten other shards.
 //!
-//! Invariants: a shard counts as repaired only after an intact copy has been read from its disk, or
-//! durably written to it. An intact copy is never overwritten, and data that does not match the
-//! digest in the stripe's row is never stored.
+//! Invariants:
+//!
+//! - A shard counts as repaired only after an intact copy has been read from its home disk, or
+//!   durably written to it.
+//! - An intact copy is never overwritten.
+//! - Data that does not match the digest in the stripe's metadata row is never stored.
 
 use super::assignment::ShardToRepair;
 use super::concurrency::RepairMethod;
@@ -27,10 +31,11 @@ use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes};
 use tenfour_types::shard_service::{ShardChecksums, ShardError};
 use tenfour_types::{DiskId, Scaled, ShardIndex, StripeRow};
 
-/// Number of helper nodes to try before reconstructing a shard locally.
+/// Maximum number of other nodes (helpers) that are asked to reconstruct a shard, before this node
+/// reconstructs it itself.
 const HELPER_ATTEMPTS_MAX: usize = 2;
 
-/// State shared by all stripes of a round.
+/// State shared by all stripe repairs of a round (one pass over this node's shards).
 pub(super) struct RepairContext {
     pub(super) sources: ShardSources,
     /// Limits the rate of rebalancing, which moves intact shards to their new home disks.
@@ -97,7 +102,8 @@ impl RepairJob {
         let (mut lost_shards, mut latency) = (Vec::new(), None);
         let record_buffer_bytes = record_bytes(row.shard_bytes()).next_multiple_of(4096);
         if !missing_shards.is_empty() {
-            // Shards are copied one at a time, so reserving memory for one shard record is enough.
+            // Shards are copied one at a time, so it is enough to reserve memory for one record (a
+            // shard's header and payload).
             let _reservation = context.sources.pool.reserve(record_buffer_bytes).await;
             for shard_to_repair in missing_shards {
                 let started_at = Instant::now();
@@ -114,9 +120,9 @@ impl RepairJob {
                                 &mut failed_shards,
                             )
                             .await;
-                        // A copy without a placement override is a rebalancing move. Report no
-                        // latency for it: such moves have their own rate limit, so their duration
-                        // does not indicate load.
+                        // If the shard has no placement override, it was copied only for
+                        // rebalancing. Report no latency in that case: rebalancing has its own rate
+                        // limit, so its duration does not indicate load.
                         latency = shard_to_repair
                             .override_disk
                             .map(|_| (RepairMethod::Copied, started_at.elapsed()));

@@ -63,7 +63,6 @@ impl RepairResources {
         }
     }
 
-    /// Returns the pool, creating it if necessary.
     pub(super) fn acquire_pool(&self) -> Result<Arc<RepairPool>, OpenError> {
         let mut state = self.state.lock();
         if let Some(pool) = &state.pool {

@@ -1,8 +1,9 @@
 //! A repair round: one pass that scans this node's part of the stripe table under one cluster map,
 //! and repairs the shards that it finds missing.
 //!
-//! Invariant: the move of a placement group slot is reported as complete only if both of these
-//! hold:
+//! When the map assigns a placement group slot (one shard index of the group's stripes) to a new
+//! disk, the slot's shards must move there. Invariant: such a move is reported as complete only if
+//! both of these hold:
 //!
 //! - For every stripe row in the last scan, the slot's shard is on the slot's new disk.
 //! - That scan started after every metadata group had committed the map change to its own log (as a
@@ -168,7 +169,7 @@ impl<'a> RepairRound<'a> {
             .map(|(disk_id, _)| *disk_id)
     }
 
-    /// Returns repair jobs for the local copies that were found damaged and that a stripe row still
+    /// Returns repair jobs for the damaged shard copies on local disks that a stripe row still
     /// references. Marks the other damaged copies as unreferenced.
     async fn jobs_for_damaged_copies(&self) -> Result<Vec<RepairJob>, RoundError> {
         let mut damaged_copies: BTreeMap<StripeId, Vec<(DiskId, ShardKey)>> = BTreeMap::new();
@@ -242,8 +243,9 @@ impl<'a> RepairRound<'a> {
         !self.assignment(map).moving_slots().is_empty()
     }
 
-    /// Returns true if no shard whose home disk is on this node still needs to be fetched from a
-    /// placement override's disk. Uses the cached map.
+    /// Returns true if this node has no misplaced shard to fetch. A misplaced shard belongs on this
+    /// node, but a placement override in its stripe row says that it is on another disk. Uses the
+    /// cached cluster map.
     async fn has_no_overrides(&self) -> Result<bool, RoundError> {
         let map = self.worker.metadata.map();
         let assignment = self.assignment(&map);

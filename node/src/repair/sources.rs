@@ -23,8 +23,8 @@ use tenfour_types::record::shard_digest;
 use tenfour_types::shard_service::{ShardChecksums, ShardRef, ToNode};
 use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 
-/// Timeout for a reconstruction on another node. It is longer than a fetch's timeout, because that
-/// node may itself have to wait for an unresponsive one.
+/// Timeout for a reconstruction on another node. It is longer than the timeout for a fetch, because
+/// that node may itself have to wait for an unresponsive node.
 const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads shards from the disks that one version of the cluster map lists for them.
@@ -67,7 +67,8 @@ pub(super) fn matches_digest(row: &StripeRow, index: ShardIndex, table: &ShardCh
             == row.digests[index.get()]
 }
 
-/// Reconstructs `outputs` from as many input shards as the stripe has data shards.
+/// Reconstructs the shards in `outputs`, which pairs each shard index with its output buffer.
+/// `inputs` must hold as many shards as the stripe has data shards.
 pub(super) fn reconstruct(
     codec: &dyn Codec,
     row: &StripeRow,
@@ -88,10 +89,10 @@ impl ShardSources {
     /// Returns the reachable shards, except `lost_indices`, in the order in which to use them as
     /// inputs for a reconstruction. Fails without reading anything if there are too few.
     ///
-    /// Shards on poisoned disks, which may hang, always come last. By default, local and fast disks
-    /// come first, and ties are rotated per stripe to spread the reads. If `first_parity` is set,
-    /// the data shards come first instead, followed by the parity shards starting at that parity
-    /// index.
+    /// Shards on poisoned disks (taken out of service after a fatal error) always come last,
+    /// because such disks may hang. By default, local and fast disks come first, and ties are
+    /// rotated per stripe to spread the reads. If `first_parity` is set, the data shards come first
+    /// instead. The parity shards then follow, starting at that parity index.
     pub(super) async fn candidates(
         &self,
         row: &StripeRow,

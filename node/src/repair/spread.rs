@@ -1,17 +1,18 @@
-//! Restores fault tolerance when misplaced shards (those stored outside their home disks) cannot
-//! return because the home disks are full. If one node holds too many shards of a stripe, some are
-//! moved to other nodes with free space. The least redundant stripes come first.
+//! Restores fault tolerance when misplaced shards cannot return to their home disks, because those
+//! disks are full. A shard's home disk is the one that the cluster map assigns to it, and a
+//! misplaced shard is stored on any other disk. If one node holds too many shards of a stripe, some
+//! are moved ("spread") to other nodes with free space. The least redundant stripes come first.
 //!
 //! As in all repair, the receiving node creates the copy, with no coordinator. Every node derives
-//! the moves from the stripe's row and the reported disk usage
-//! ([`ClusterMap::plan_misplaced_shard_moves`]). If two nodes each conclude that they should receive a
-//! shard, both make a copy. The first to commit the new location wins, and the other copy becomes
-//! garbage.
+//! the moves from the stripe's metadata row and the reported disk usage
+//! ([`ClusterMap::plan_misplaced_shard_moves`]). If two nodes each conclude that they should
+//! receive a shard, both make a copy. The first to commit the new location wins, and the other copy
+//! becomes garbage.
 //!
 //! Until the commit, no row references the new copy, so garbage collection could tombstone it. The
-//! node therefore pauses tombstoning ([`crate::store::DiskStore::pin`]), verifies the
-//! copy again, and resumes tombstoning only when the commit returns. If the node dies first, a late
-//! commit may reference a copy that was tombstoned meanwhile. Scrub then finds the shard missing,
+//! node therefore pauses tombstoning ([`crate::store::DiskStore::pin`]), verifies the copy again,
+//! and resumes tombstoning only when the commit returns. If the node dies while the commit is in
+//! flight, the row may end up referencing a tombstoned copy. Scrub then finds the shard missing,
 //! and repair rebuilds it.
 
 use super::assignment::ShardToRepair;

@@ -1,4 +1,5 @@
-//! Schedules a round's stripe repairs concurrently, within the concurrency limit.
+//! Runs the stripe repairs of a round (one repair pass over this node's shards), within the
+//! concurrency limit.
 
 use super::assignment::{RepairAssignment, ShardToRepair};
 use super::concurrency::ConcurrencyLimit;
@@ -19,11 +20,12 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId, MetaGroupId, Scaled, StripeId};
 use tokio::task::JoinSet;
 
-/// Number of placement overrides (a row's entries for shards stored outside their home disks) to
-/// collect before clearing them in one metadata command.
+/// A placement override is an entry in a stripe's row for a shard that is stored outside its
+/// assigned (home) disk. Once the shard is back home, its override is cleared. This many overrides
+/// are cleared in one metadata command.
 const CLEAR_OVERRIDES_BATCH_SIZE: usize = 128;
-/// Maximum number of stripes that a round remembers as already handled by the scan for their
-/// urgency rank. Stripes beyond this limit are checked again by the round's final scan.
+/// A round scans the stripe table once per urgency rank, and remembers up to this many stripes that
+/// it has already handled. The round's final scan checks any further stripes again.
 const HANDLED_STRIPES_MAX: usize = 1 << 20;
 /// Interval at which a scan checks whether an operator has changed the rebalance rate.
 const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,8 +44,8 @@ pub(super) struct RoundScheduler<'a> {
     rate_refreshed_at: Option<Instant>,
     /// Epoch of the newest map that was checked for new losses.
     last_checked_epoch: Epoch,
-    /// Set if more shards were lost during the round. The round then ends early and reports no
-    /// slots as complete.
+    /// Set if more shards were lost during the round. The round then ends early, and reports no
+    /// move of a placement group slot as complete.
     pub(super) must_restart: bool,
 }
 
@@ -130,9 +132,9 @@ impl<'a> RoundScheduler<'a> {
         self.drain().await
     }
 
-    /// Returns whether the newest map assigns this node lost shards that this round does not cover,
-    /// and if so sets `must_restart`. The round then restarts, so that those shards do not wait
-    /// for its end, which may be hours away.
+    /// Sets and returns `must_restart` if the newest cluster map assigns this node lost shards that
+    /// this round does not cover. Without a restart, those shards would have to wait until the
+    /// round ends, which may take hours.
     fn check_for_new_losses(&mut self, assignment: &RepairAssignment<'_>) -> bool {
         let map = self.worker.metadata.map();
         if map.epoch > self.last_checked_epoch {
@@ -168,7 +170,7 @@ impl<'a> RoundScheduler<'a> {
         }
     }
 
-    /// Rebuilds damaged copies in place.
+    /// Rebuilds damaged shards on the disks that hold them, at the highest urgency.
     pub(super) async fn repair_damaged(&mut self, jobs: Vec<RepairJob>) -> Result<(), RoundError> {
         for job in jobs {
             self.start_job(job, 0).await?;
@@ -201,8 +203,8 @@ impl<'a> RoundScheduler<'a> {
     }
 
     async fn finish_job(&mut self, job_result: Option<RepairJobResult>) -> Result<(), RoundError> {
-        // `None` means that the job panicked. It is unknown which slots it left incomplete, so fail
-        // the round rather than report any slot as complete.
+        // `None` means that the job panicked. It is unknown which shards it left unrepaired, so
+        // fail the round rather than report any slot's move as complete.
         let Some(RepairJobResult {
             row,
             repaired_shards,

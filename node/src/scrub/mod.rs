@@ -1,17 +1,17 @@
 //! Scrub: periodically reads and verifies every shard on this node's disks, to find damage before a
 //! stripe needs the shard.
 //!
-//! Each disk has its own scrubber. A cycle (one pass over the disk) first compares the stripe table
-//! with the disk's shard index, to find missing shards. It then reads every indexed copy, to find
-//! damaged ones. Missing and damaged shards are recorded in the disk's store
-//! ([`DiskStore::damaged_keys`]), where repair picks them up.
+//! Each disk has its own scrubber. A cycle (one pass over the disk) first compares the metadata
+//! service's stripe table with the disk's shard index, to find missing shards. It then reads every
+//! shard in the index, to find damaged ones. Missing and damaged shards are recorded in the disk's
+//! store ([`DiskStore::damaged_keys`]), where repair picks them up.
 //!
 //! A scheduled cycle is paced to take most of [`ScrubConfig::cycle`]. A cycle that an operator
 //! requested runs as fast as [`ScrubConfig::bytes_per_second`] allows. While a disk is serving
 //! client requests, scrub uses at most a quarter of the disk's time.
 //!
 //! Scrub writes only a checkpoint, from which it resumes after a restart. Invariant: the checkpoint
-//! never advances past a bad shard that has not been repaired.
+//! never advances past a missing or damaged shard that has not been repaired.
 
 mod progress;
 mod scrubber;
@@ -34,8 +34,8 @@ use tokio::sync::watch;
 
 /// A node's scrubbers. Dropping this value stops them.
 pub struct Scrub {
-    /// Declared first, so that the scrubbers are aborted before `latest_request_number`, which they
-    /// wait on, is dropped.
+    /// Declared first, and therefore dropped first. The scrubbers wait on `latest_request_number`,
+    /// so they must be aborted before it is dropped.
     _scrubbers: BackgroundTask,
     open_disks: watch::Receiver<OpenDisks>,
     counters: Arc<ScrubCounters>,

@@ -1,4 +1,4 @@
-//! Scrub progress and findings, reported in heartbeats and shown by `tenfour status`.
+//! Scrub progress and the bad shards found, reported in heartbeats and shown by `tenfour status`.
 
 use super::state::{Phase, ScrubState};
 use parking_lot::Mutex;
@@ -6,14 +6,13 @@ use std::collections::BTreeMap;
 use tenfour_metadata_client::api::cluster::ScrubProgress;
 use tenfour_types::DiskId;
 
-/// The problem found with a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Finding {
     /// The data differs from what was written.
     Damaged,
     /// The disk returned an error.
     Unreadable,
-    /// The stripe table places the shard on this disk, but the disk's index does not list it.
+    /// The stripe table places the shard on this disk, but the disk's shard index does not list it.
     Missing,
 }
 
@@ -31,7 +30,7 @@ struct DiskCounters {
 }
 
 impl ScrubCounters {
-    /// Records a disk's scrub state, and the total size of its copies.
+    /// Records a disk's scrub state, and the total size of the shards on it.
     pub(super) fn set_state(&self, disk: DiskId, state: ScrubState, bytes_to_read: u64) {
         let mut counters_by_disk = self.0.lock();
         let disk_counters = counters_by_disk.entry(disk).or_default();

@@ -1,7 +1,8 @@
-//! A disk's scrub state, which is checkpointed in the disk's shard index.
+//! A disk's scrub state, which is checkpointed in the disk's shard index. A scrub cycle is one pass
+//! over the disk.
 //!
 //! Time is measured as the disk's total uptime, accumulated across restarts, so that wall-clock
-//! changes do not affect the schedule. Losing the checkpoint costs one extra pass over the disk.
+//! changes do not affect the schedule. Losing the checkpoint costs one extra cycle.
 
 use crate::store::ShardKey;
 use std::time::Duration;
@@ -11,12 +12,12 @@ use tenfour_types::DiskId;
 pub(super) const STATE_KEY: &str = "scrub";
 const FORMAT_VERSION: u8 = 2;
 
-/// The phase of a scrub cycle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Phase {
     /// The stripe table is being compared with the disk's index.
     CompareTable,
-    /// The copies are being verified in key order. Holds the key of the last verified copy, if any.
+    /// The shard copies on the disk are being verified in key order. Holds the key of the last
+    /// verified copy, if any.
     VerifyCopies(Option<ShardKey>),
     /// No cycle is running.
     #[default]
@@ -33,22 +34,24 @@ pub(super) struct ScrubState {
     pub(super) cycle_start_s: u64,
     /// When the last cycle ended.
     pub(super) last_cycle_end_s: Option<u64>,
-    /// The number of the latest operator request that this cycle covers.
+    /// Operators' scrub requests are numbered in increasing order. This is the latest request that
+    /// the current cycle covers.
     pub(super) request_number: u64,
     /// The number of the latest operator request that was completed.
     pub(super) completed_request_number: u64,
     /// Bytes that the cycle has read.
     pub(super) bytes_read: u64,
     /// The cycle reads only copies whose write sequence number is below this limit, that is, copies
-    /// that existed when the cycle started. Otherwise it would never finish if writes outpace it.
+    /// that existed when the cycle started. Without the limit, a cycle would never finish on a disk
+    /// that is written faster than it is scrubbed.
     pub(super) sequence_limit: u64,
 }
 
 /// Delay before a disk's first cycle, so as not to compete with startup.
 const FIRST_CYCLE_DELAY: Duration = Duration::from_secs(600);
 /// Each disk's first cycle is further delayed by up to `1 / FIRST_CYCLE_SPREAD_DIVISOR` of the
-/// period. Otherwise disks that start together would scan the metadata at the same time in every
-/// cycle.
+/// interval between cycles. Otherwise disks that start together would scan the stripe table at the
+/// same time in every cycle.
 const FIRST_CYCLE_SPREAD_DIVISOR: u32 = 5;
 
 impl ScrubState {

@@ -2,10 +2,12 @@
 //! instead of through a gateway.
 //!
 //! Clients share no memory, listener or RDMA protection domain with the cluster's internal traffic.
-//! A client needs a ticket issued by a gateway to connect. It gets no access to the node's memory,
-//! and is disconnected if it sends anything. An `shm` client, however, maps its connection's whole
-//! buffer pool, so it gets a private pool, which only ever holds verified bytes that a gateway
-//! requested for that client.
+//! To connect, a client needs a ticket issued by a gateway. It gets no access to the node's memory,
+//! and is disconnected if it sends anything.
+//!
+//! The exception is a shared-memory (`shm`) client, which maps its connection's whole buffer pool.
+//! Each such client therefore gets a private pool. That pool only ever holds verified bytes that a
+//! gateway requested for the client.
 
 use super::session::wait_for_stop;
 use crate::StartError;
@@ -28,10 +30,11 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of connections per gateway session: the current connection and its replacement.
+/// Maximum number of connections to this node per session between a client and a gateway: the
+/// current connection and its replacement.
 const CONNECTIONS_PER_SESSION_MAX: usize = 2;
-/// Maximum number of chunks that are held in memory for one client. This limits the memory that a
-/// stalled client withholds from the others.
+/// Maximum number of chunks (requested byte ranges of shards) that are held in memory for one
+/// client. This limits the memory that a stalled client withholds from the others.
 const CHUNKS_PER_CLIENT_MAX: usize = 4;
 const PRIVATE_POOL_BYTES: usize = CHUNKS_PER_CLIENT_MAX * SHARD_BYTES_MAX;
 /// A connection is closed if no data was sent to its client during a whole interval of this length.
@@ -130,10 +133,11 @@ impl DirectReadClients {
         self.listener_domain.as_ref().map(Domain::pool)
     }
 
-    /// Looks up the connection on which to send data to a client, and marks it as recently used. If
-    /// the connection is unknown, waits briefly for it: the client learns the connection id during
-    /// the handshake, so the gateway's first request can arrive before this node has added the
-    /// connection to `sessions`.
+    /// Looks up the connection on which to send data to a client, and marks it as recently used.
+    ///
+    /// If the connection is unknown, waits briefly for it to appear in `sessions`. The client
+    /// learns the connection id during the handshake, so the gateway's first request can arrive
+    /// before this node has registered the connection.
     pub(super) async fn find(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
         let registration = async {
             loop {
@@ -211,8 +215,8 @@ impl DirectReadClients {
         }
     }
 
-    /// Accepts a connection, and keeps it in `sessions` until it closes, is idle, or the client
-    /// sends anything.
+    /// Accepts a connection, and keeps it in `sessions` until the connection closes or becomes
+    /// idle, or the client sends anything.
     async fn hold_connection(&self, incoming: IncomingConnection, domain: &Domain, session: u64) {
         let admission = Admission {
             node: self.node,

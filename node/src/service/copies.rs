@@ -1,4 +1,5 @@
-//! Lists a disk's shard copies page by page, for use during a metadata restore.
+//! Lists the shards that are stored on a disk (its "copies"), page by page, for use during a
+//! metadata restore.
 
 use super::responses::{PendingResponse, StorageResponse};
 use crate::store::{CopyPage, DiskStore, ShardKey, StoredCopy};

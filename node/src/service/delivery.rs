@@ -224,9 +224,9 @@ impl Deliveries {
         ))
     }
 
-    /// Reads the checksum blocks that cover the chunk into `pool`, and verifies them. If the client
-    /// has its own pool to map (`private_pool`), copies only the chunk there, because the blocks
-    /// may hold bytes that the client must not see.
+    /// Reads the checksum blocks that cover the chunk into `pool`, and verifies them. A
+    /// shared-memory client maps `private_pool`. For such a client, copies only the chunk into that
+    /// pool, because the blocks may hold bytes that the client must not see.
     async fn read_chunk(
         &self,
         delivery: &Delivery,
@@ -266,8 +266,8 @@ impl Deliveries {
             let result = result.map_err(|(_, error)| error).and_then(|blocks| {
                 let mut chunk =
                     extract_chunk(blocks, range, digest_kind).ok_or(ShardError::DiskIo)?;
-                // Allocate the client's buffer only after the disk read, so that successive chunks
-                // reuse the same few pages of the private pool, which are more likely to be in the
+                // Allocate the client's buffer only after the disk read. Successive chunks then
+                // reuse the same few pages of the client's pool, which are more likely to be in the
                 // CPU's cache.
                 let buffer = copy_pool.and_then(|pool| pool.try_lease(chunk.data.len()));
                 let is_copied = buffer.is_some();
@@ -283,7 +283,8 @@ impl Deliveries {
             .await
             .unwrap_or(Err(ShardError::DiskOutOfService))?;
         if !is_copied && let Some(private_pool) = private_pool {
-            // The pool was full or fragmented, and the reader thread must not wait.
+            // The client's pool was full or fragmented. The reader thread must not block, so wait
+            // for a buffer here instead.
             let buffer = acquire_with_timeout(private_pool.lease(chunk.data.len())).await?;
             chunk.move_into(buffer);
         }

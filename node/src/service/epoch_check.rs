@@ -1,27 +1,28 @@
-//! Rejects requests that were made with an outdated cluster map.
+//! Rejects requests that were made with an outdated cluster map. The map's version is its *epoch*.
+//! The map assigns each *slot* (one shard index of a placement group) to a disk.
 //!
-//! The check is not needed to protect data: shards are looked up by id and digest, and a metadata
-//! group records the actual disks of a stripe that was written with an old map. The check only
-//! saves work, since repair would have to move a shard that was stored on the former disk of a
-//! placement group slot.
+//! The check is not needed to protect data. Shards are looked up by id and digest, and if a stripe
+//! was written with an old map, the metadata service records the disks that were actually used. The
+//! check only saves work: a shard that is stored on its slot's former disk would have to be moved
+//! by repair.
 //!
 //! Few requests are therefore rejected. Most map changes cause no rejections at all: for example a
 //! node going down or returning, a completed slot move, or moves of other nodes' slots.
 //!
-//! - A *store* is rejected if, since the sender's epoch, a slot was moved off its disk or the disk
-//!   stopped accepting shards.
+//! - A *store* is rejected if, since the sender's epoch, a slot was moved off the destination disk,
+//!   or that disk stopped accepting shards.
 //! - A *fetch* of an existing shard is never rejected.
 //! - A *fetch* of an absent shard fails with `StaleEpoch` if a store would be rejected, and with
 //!   `NotFound` otherwise.
 //! - A request for an unknown (replaced) disk fails with `StaleEpoch` if the sender's map is older
 //!   than this node's.
 //!
-//! Invariant: a sender whose map is as new as this node's is never rejected as stale, so one map
-//! refresh and retry suffices.
+//! Invariant: a sender whose map is as new as this node's is never rejected as stale. A rejected
+//! sender therefore needs to refresh its map and retry only once.
 //!
-//! A disk serves no requests if the disk or its node is marked out. A poisoned disk accepts no
-//! writes, but still serves reads: its shards are verified like any others, and may be the last
-//! copies.
+//! A disk serves no requests if the disk or its node is marked out. A poisoned disk (one that had a
+//! fatal error) accepts no writes, but still serves reads: its shards are verified like any others,
+//! and may be the last copies.
 
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -52,7 +53,7 @@ impl EpochCheck {
         }
     }
 
-    /// Checks whether a sender at this epoch may store a record on the disk.
+    /// Checks whether a sender whose map has this epoch may store a shard on the disk.
     pub(super) fn check_store(&self, disk: DiskId, sender_epoch: Epoch) -> Result<(), ShardError> {
         let latest_map = self.latest_map.read();
         match latest_map.is_stale_sender(disk, sender_epoch) {
@@ -109,8 +110,8 @@ impl EpochCheck {
     }
 
     /// Returns the local disks that had a placement group slot moved off them, or stopped accepting
-    /// new shards, between two maps. After a restart, `old_map` is empty, so this returns the disks
-    /// that some slot is still moving away from.
+    /// new shards, between two maps. After a restart, `old_map` is empty. The result is then every
+    /// local disk from which a slot is still moving.
     fn disks_losing_slots(&self, old_map: &ClusterMap, new_map: &ClusterMap) -> Vec<DiskId> {
         let is_local = |disk: &DiskId| new_map.node_of(*disk) == Some(self.node);
         let mut disks: Vec<DiskId> = match old_map.epoch {

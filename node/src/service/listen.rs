@@ -1,5 +1,9 @@
-//! Accepts connections to the shard service. A peer is admitted if it proves that it has the
-//! cluster key, its `Hello` names this cluster and node, and this node has staging memory for it.
+//! Accepts connections to the shard service. A peer is admitted if all of these hold:
+//!
+//! - It proves that it has the cluster key.
+//! - Its `Hello` message names this cluster and this node.
+//! - If it will store shards, this node has a free staging slot for it. A staging slot is a buffer
+//!   of registered memory into which the peer writes one shard at a time.
 
 use super::SharedNodeState;
 use super::clients::DirectReadClients;
@@ -22,7 +26,6 @@ use tokio::task::{JoinHandle, JoinSet};
 /// a large repair, most other nodes.
 const CONNECTIONS_MAX: usize = 2048;
 
-/// Validates the configuration.
 pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
     let mut disk_ids: Vec<_> = config.disks.iter().map(|disk| disk.id).collect();
     disk_ids.sort_unstable();
@@ -88,7 +91,8 @@ fn slots_message_bytes(slot_count: u16) -> usize {
     .len()
 }
 
-/// The shard service's and the direct-read listeners, and the tasks that serve their connections.
+/// The listeners of the shard service and for direct reads by clients, and the tasks that serve
+/// their connections.
 pub(crate) struct Listeners {
     pub(crate) endpoints: Vec<Endpoint>,
     tasks: Vec<JoinHandle<()>>,
@@ -307,8 +311,8 @@ mod tests {
                 timeout: Duration::from_secs(30),
             };
             let connection = client.connect(&endpoint, options).await.unwrap();
-            // Give a node that wrongly does not wait for memory the time to send an empty list of
-            // slots.
+            // Wait a little. If the node wrongly did not wait for memory, it would now send an
+            // empty list of slots.
             tokio::time::sleep(Duration::from_millis(100)).await;
             drop(leased_buffers);
             let received = connection.recv().await;

@@ -1,4 +1,5 @@
-//! The shard service, which gateways and repairing nodes use (`tenfour_types::shard_service`).
+//! The shard service, through which gateways and repairing nodes store and fetch shards. Its
+//! protocol is defined in `tenfour_types::shard_service`.
 //!
 //! Each connection is served by one task, and the disk threads send their results to that task's
 //! queue. Peers write shards into *staging slots*: buffers of registered memory that are divided
@@ -36,7 +37,6 @@ use tokio::sync::watch;
 
 /// State shared by all connections.
 pub(crate) struct SharedNodeState {
-    /// The open disks.
     open_disks: watch::Sender<OpenDisks>,
     /// The status to report for each configured disk while it is not open.
     placeholder_statuses: Vec<DiskStatus>,
@@ -108,7 +108,7 @@ impl SharedNodeState {
 
     /// Resolves when any disk is open.
     pub(crate) async fn wait_for_any_open_disk(&self) {
-        // Cannot fail: `self` holds the sender.
+        // Cannot fail: `self` keeps the watch channel's sender alive.
         let _ = self
             .open_disks
             .subscribe()
@@ -116,7 +116,6 @@ impl SharedNodeState {
             .await;
     }
 
-    /// Watches the set of open disks.
     pub(crate) fn watch_open_disks(&self) -> watch::Receiver<OpenDisks> {
         self.open_disks.subscribe()
     }
@@ -147,8 +146,8 @@ impl SharedNodeState {
         *self.reconstructor.write() = Arc::downgrade(reconstructor);
     }
 
-    /// Returns the last topology from the metadata service or, if there has been none since
-    /// startup, the newest one on the open disks.
+    /// Returns the topology that the metadata service last reported. If it has reported none since
+    /// startup, returns the newest topology that is stored on an open disk.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         let live_topology = self.topology.read().clone();
         live_topology.or_else(|| {

@@ -76,8 +76,8 @@ impl FetchReply {
     }
 }
 
-/// A response that a storage thread must send. If it is dropped without being sent, the session
-/// receives `JobDropped` instead.
+/// A guard through which a storage thread sends its response. If the guard is dropped before a
+/// response is sent, the connection's task receives `JobDropped` instead.
 pub(super) struct PendingResponse(Option<mpsc::UnboundedSender<StorageResponse>>);
 
 impl PendingResponse {
@@ -85,15 +85,15 @@ impl PendingResponse {
         Self(Some(response_tx.clone()))
     }
 
-    /// Consumes the guard without notifying the session, for when the storage thread has already
-    /// responded to the peer itself.
+    /// Consumes the guard without notifying the connection's task. Use this if the storage thread
+    /// has already responded to the peer itself.
     pub(super) fn dismiss(mut self) {
         self.0 = None;
     }
 
     pub(super) fn send(mut self, response: StorageResponse) {
         if let Some(response_tx) = self.0.take() {
-            // Fails only if the session has ended.
+            // Fails only if the connection's task has ended.
             drop(response_tx.send(response));
         }
     }

@@ -1,5 +1,6 @@
-//! Serves one peer connection, from granting the peer its staging slots until the connection
-//! closes.
+//! Serves one peer connection, from the initial grant of its staging slots until the connection
+//! closes. A staging slot is a buffer of registered memory into which the peer writes one shard
+//! record (header and payload) at a time.
 //!
 //! A single task owns all of the session's state. It handles peer messages and storage responses in
 //! sequence, and never waits for a disk. When possible, the disks' reader threads send fetched
@@ -48,9 +49,9 @@ const VERIFY_REQUESTS_MAX: usize = 4;
 /// Maximum number of shards per verify request, as set by the protocol.
 const VERIFY_SHARDS_MAX: usize = 256;
 
-/// Largest fetch whose result a disk's reader thread sends itself over `tcp`. Larger ones are left
-/// to the session's task, because sending over `tcp` copies and encrypts the data, which would
-/// delay the thread's other reads.
+/// Over `tcp`, a disk's reader thread sends a fetch's result itself only up to this size. It leaves
+/// larger results to the session's task: sending over `tcp` copies and encrypts the data, which
+/// would delay the thread's other reads.
 const READER_THREAD_TCP_BYTES_MAX: u32 = 64 << 10;
 
 struct PendingVerify {
@@ -98,7 +99,6 @@ enum SessionError {
 }
 
 impl Session {
-    /// `is_background_peer` is set if the peer is a repairing node.
     pub(super) fn new(
         node_state: Arc<SharedNodeState>,
         connection: Connection,
@@ -211,8 +211,9 @@ impl Session {
         Ok(result.map_err(|rejection| rejection.error)?)
     }
 
-    /// Handles a shard record that the peer has written into a staging slot; `immediate` is the
-    /// slot's number. Revokes the grant, verifies the record and passes it to the disk.
+    /// Handles a shard record that the peer has written into a staging slot. `immediate`, the
+    /// immediate value of the RDMA WRITE, is the slot's index. Revokes the peer's write access,
+    /// verifies the record and passes it to the disk.
     async fn on_record(&mut self, immediate: u32, written_bytes: u32) -> Result<(), SessionError> {
         let slot_index = u16::try_from(immediate)
             .map_err(|_| SessionError::Protocol("the staging slot number is out of range"))?;

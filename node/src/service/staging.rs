@@ -1,4 +1,5 @@
-//! Divides the registered staging memory among peers.
+//! Divides the registered staging memory among peers, in staging slots. A slot is a buffer into
+//! which a peer writes one shard at a time.
 
 use crate::store::fetch_buffer_bytes;
 use std::sync::Arc;
@@ -61,9 +62,9 @@ pub(super) struct SlotReservation {
 }
 
 impl SlotReservation {
-    /// Allocates the buffers for the reserved slots: waits for the first, and takes as many of the
-    /// others as are free now. Waiting for one is necessary because a peer gets no further buffers
-    /// during its connection, and cannot store anything without one.
+    /// Allocates the buffers for the reserved slots. Waits for the first buffer, and takes as many
+    /// of the others as are free now. The wait is necessary because a peer cannot store anything
+    /// without a buffer, and gets no further buffers while it stays connected.
     pub(super) async fn lease_buffers(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
         let mut buffers = Vec::with_capacity(self.slot_count);
         if self.slot_count > 0 {

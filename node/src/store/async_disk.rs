@@ -1,5 +1,5 @@
-//! Async wrappers around `DiskStore`, both for jobs that run on its storage threads and for
-//! blocking access to its index and directory.
+//! Async wrappers around `DiskStore`. Some submit jobs to its storage threads, and `run_blocking`
+//! gives blocking access to its shard index and directory.
 //!
 //! Invariant: if a storage thread exits without responding to a job, that job was not executed.
 

@@ -1,16 +1,20 @@
 //! The compactor thread: empties segments with little live data, so that they can be reused.
 //!
-//! The `space` module selects segments to empty (*victims*) only if fewer segments will be in use
-//! afterwards, so compaction terminates. A victim's live records are read, verified and appended to
-//! the log again (see `moves`). So are its tombstones whose deleted copies are still on the disk;
-//! the other tombstones are dropped. I/O is rate-limited unless the disk is nearly full.
+//! The `space` module selects the segments to empty (*victims*). It does so only if fewer segments
+//! will be in use afterwards, so compaction terminates. A victim's live records are read, verified
+//! and appended to the log again (see `moves`). A tombstone in the victim is appended again only if
+//! the record that it deletes is still on the disk. I/O is rate-limited unless the disk is nearly
+//! full.
+//!
+//! Each use of a segment file is a *generation*, and has its own `generation_id`.
 //!
 //! While the shard index is being rebuilt, the live records cannot be identified, so the thread
 //! scans segments into the index instead (see `backfill`).
 //!
 //! Invariant: if a segment could not be emptied, its compaction is not retried until it has fewer
-//! live records, or until half of the disk's segments have been reused. By then, about half of the
-//! segment's tombstones are obsolete, because the copies that they delete have been overwritten.
+//! live records, or until half of the disk's segments have been reused. In the second case, about
+//! half of the segment's tombstones are obsolete, because the records that they delete have been
+//! overwritten.
 
 mod backfill;
 
@@ -42,21 +46,21 @@ pub(super) struct Compactor<D: Disk, M> {
     /// Compaction attempts that did not empty their segment, keyed by the segment's
     /// `generation_id`.
     incomplete_attempts: HashMap<u64, IncompleteAttempt>,
-    /// Tombstones that an error kept from being written, for the old copies of records that were
-    /// already moved. Without them, deleting a new copy and then rebuilding the index would
-    /// resurrect the old one. Tombstones stored in the segment being compacted are not included,
-    /// since its next scan finds them again.
+    /// Tombstones for the old copies of moved records, which could not be written because of an
+    /// error. Without them, deleting a new copy and then rebuilding the index would resurrect the
+    /// old one. Tombstones stored in the segment being compacted are not included, since the next
+    /// scan of that segment finds them again.
     pending_tombstones: Vec<Tombstone>,
-    /// Since when some segments without live data have been waiting for the checkpoint that frees
-    /// them.
+    /// When segments without live data started to wait for the index checkpoint that frees them.
     awaits_checkpoint_since: Option<Instant>,
 }
 
 struct IncompleteAttempt {
     /// Number of live records that remained.
     live_records: u64,
-    /// Segments are numbered in the order in which they are started. Compaction is retried once the
-    /// next such number exceeds this value, even if `live_records` has not decreased.
+    /// Each newly started segment generation gets the next value of a counter, its `order`.
+    /// Compaction is retried once that counter exceeds this value, even if `live_records` has not
+    /// decreased.
     retry_after_order: u64,
 }
 
@@ -108,8 +112,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         }
     }
 
-    /// Asks the appender for a checkpoint if dead segments have been waiting for one for
-    /// `TRUNCATE_DELAY`. An idle disk would otherwise never return their space to the file system.
+    /// Asks the appender for a checkpoint once segments without live data have waited
+    /// `TRUNCATE_DELAY` for one. An idle disk would otherwise never return their space to the file
+    /// system.
     fn request_overdue_checkpoint(&mut self) {
         if !self.shared.space.lock().awaits_checkpoint() {
             self.awaits_checkpoint_since = None;
@@ -130,7 +135,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         }
     }
 
-    /// Waits for the next poll. Returns false if the disk is stopping or poisoned.
+    /// Waits until it is time to look for work again. Returns false if the disk is stopping, or is
+    /// poisoned (out of service after a fatal error).
     fn wait_for_next_poll(&self) -> bool {
         let mut state = self.shared.space.lock();
         if !state.is_stopping && state.gap.is_none() {

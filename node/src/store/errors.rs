@@ -56,7 +56,7 @@ pub enum OpenError {
     /// The configuration is invalid.
     #[error("{0}")]
     InvalidSettings(&'static str),
-    /// The index could not be opened, even after a rebuild.
+    /// The shard index could not be opened, even after a rebuild.
     #[error("failed to open the disk's shard index: {0}")]
     Index(#[from] fjall::Error),
     #[error("disk I/O error: {0}")]
@@ -75,10 +75,11 @@ impl OpenError {
     }
 
     /// Returns whether the error means that a known disk's data is missing or damaged, so that its
-    /// shards must be rebuilt elsewhere. Problems that an operator can fix, such as a directory
-    /// that holds another disk or belongs to another cluster, are not losses. A read-only file
-    /// system is a loss, as it is for a disk in service, because it usually results from disk
-    /// errors.
+    /// shards must be rebuilt elsewhere.
+    ///
+    /// Problems that an operator can fix are not losses, such as a directory that holds another
+    /// disk or belongs to another cluster. A read-only file system counts as a loss, because it
+    /// usually results from disk errors. The same rule applies to a disk that is in service.
     pub fn is_data_loss(&self) -> bool {
         match self {
             Self::Missing | Self::SuperblockDamaged => true,

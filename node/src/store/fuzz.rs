@@ -1,5 +1,5 @@
-//! Fuzz targets for the decoders of on-disk data and of the records that peers write into staging
-//! slots. The unit tests run them on the inputs in `fuzz/corpus`.
+//! Fuzz targets for the decoders of on-disk data, and of the shard records that peers write into
+//! this node's memory. The unit tests run them on the inputs in `fuzz/corpus`.
 //!
 //! Each function accepts any input, panics if an invariant is violated, and returns whether the
 //! input decoded. Where a checksum would reject nearly all inputs, each input is also tried with
@@ -21,11 +21,11 @@ use tenfour_types::record::{
     STAMP_BYTES, ShardHeader, TABLE_OFFSET, payload_offset_bytes, shard_digest,
 };
 
-/// The generation id of the segment that `scan` builds. The scanner accepts only records whose
-/// stamps carry this id.
+/// The generation id of the segment that `scan` builds. Each record starts with a *stamp*, which
+/// holds such an id, and the scanner accepts only records whose id matches their segment's.
 const SEGMENT_GENERATION: u64 = 0x1122_3344_5566_7788;
-/// Input bytes per block of a scanned segment. The rest of each block is zero, so that one input
-/// covers many blocks.
+/// Input bytes per block of a scanned segment. The rest of each block is zero, so that a short
+/// input covers many blocks.
 const INPUT_BYTES_PER_BLOCK: usize = 192;
 const BLOCKS_MAX: usize = 64;
 
@@ -84,8 +84,7 @@ pub fn index(bytes: &[u8]) -> bool {
     row.is_some() | checkpoint.is_some() | summary.is_some()
 }
 
-/// Fuzzes record verification, which is the first thing a node does with a record in a staging
-/// slot.
+/// Fuzzes record verification, which is the first thing that a node does with a record from a peer.
 pub fn record(bytes: &[u8]) -> bool {
     let try_verify = |bytes: &[u8]| {
         let parsed_header = ShardHeader::read(bytes, crc64).ok();

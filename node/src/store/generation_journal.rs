@@ -1,19 +1,20 @@
 //! A journal of the most recently started segment generations. Segment files are recycled, and each
-//! use of a file is a *generation*, with a sequence number called its *order*. Startup reads only
-//! the headers of segments whose generation started since the last checkpoint, and takes the other
-//! headers from that checkpoint.
+//! use of a file is a *generation*, with a sequence number called its *order*. The journal tells
+//! startup which segments started a generation after the shard index's last checkpoint. Startup
+//! reads only those segments' headers, and takes the other headers from the checkpoint.
 //!
-//! ```text
-//!     0  a ring of 1024 segment headers, 64 bytes each: order N is at position N % 1024; unused entries are zero
-//! 65536  a second copy
-//! ```
+//! File layout, by byte offset:
+//!
+//! - 0: a ring of 1024 segment headers, 64 bytes each. Order N is at position N % 1024, and unused
+//!   entries are zero.
+//! - 65536: a second copy of the ring.
 //!
 //! Each generation is recorded here durably before its segment header is written.
 //!
 //! Invariant: while the journal file exists, every new generation is recorded in it, and a
-//! recreated file starts with the newest generation. So if the journal contains a checkpoint's last
-//! generation, and the orders after it are consecutive, it lists all generations started since that
-//! checkpoint.
+//! recreated file starts with the newest generation. So the journal lists all generations started
+//! since a checkpoint, provided that it contains the checkpoint's last generation and the orders
+//! after it are consecutive.
 
 use super::errors::is_out_of_descriptors;
 use super::segment::SegmentHeader;
@@ -37,6 +38,8 @@ pub(super) struct GenerationJournal<F> {
 
 impl<F> GenerationJournal<F> {
     /// Reads the journal. Returns `None` if it is missing, damaged, or belongs to another disk.
+    /// `disk_generation` is the random id in the disk's superblock, and is unrelated to segment
+    /// generations.
     pub(super) fn read<D: Disk<File = F>>(
         disk: &D,
         disk_generation: u64,
@@ -48,7 +51,7 @@ impl<F> GenerationJournal<F> {
     }
 
     /// Opens the journal for writing. If it is missing or does not contain `newest_header`, creates
-    /// a new one. If that fails, removes the partial file, so that startup cannot rely on it.
+    /// a new one. If creation fails, removes the partial file, so that startup cannot rely on it.
     pub(super) fn open<D: Disk<File = F>>(
         disk: &D,
         engine: &mut D::Engine,
@@ -113,9 +116,10 @@ impl<F> GenerationJournal<F> {
         engine.flush(&self.file)
     }
 
-    /// Returns the numbers of the segments in which a generation of order `order - 1` or later may
-    /// have started. Here `order - 1` is the last generation known to a checkpoint. Returns `None`
-    /// if the journal does not cover all of those generations.
+    /// Returns the numbers of the segments that may have changed since a checkpoint. `order` is the
+    /// order of the first generation that the checkpoint does not know. The result also includes
+    /// the segment of the last generation that it does know (`order - 1`). Returns `None` if the
+    /// journal lacks any of these generations.
     pub(super) fn segments_since(&self, order: u64) -> Option<BTreeSet<u32>> {
         let newest_order = self
             .ring

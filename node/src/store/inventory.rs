@@ -1,9 +1,9 @@
-//! The methods of a disk's store that scrub and repair use: finding missing shards, tracking the
-//! copies that must be rebuilt, and saving small values that the scrubber keeps across restarts.
+//! The `DiskStore` methods that scrub and repair use. They find missing shards, track the shards
+//! that must be rebuilt, and save small values that the scrubber keeps across restarts.
 //!
-//! Nothing here reads shard records. Calls may block on index I/O, so async callers must use
-//! `run_blocking`. Invariant: an unreadable index takes the disk out of service until the index is
-//! rebuilt.
+//! Nothing here reads shard records. Calls may block on I/O to the shard index, so async callers
+//! must use `run_blocking`. Invariant: an unreadable index takes the disk out of service until the
+//! index is rebuilt.
 
 use super::DiskStore;
 use super::record::ShardKey;
@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_types::shard_service::ShardError;
 
-/// Lets [`DiskStore`] use the shared state without itself being generic over the disk type.
+/// Lets [`DiskStore`] use the state that the disk's threads share, without itself being generic
+/// over the disk type.
 pub(super) trait Inventory: Send + Sync {
     fn is_missing(&self, key: &ShardKey) -> Result<bool, ShardError>;
     fn mark_missing(&self, key: ShardKey);
@@ -97,8 +98,8 @@ impl<M> DiskStore<M> {
         self.view.save_value(name, value);
     }
 
-    /// Returns the next write sequence number. Every existing copy has a lower
-    /// [`super::StoredCopy::sequence`], and copies stored or moved later get this number or a
+    /// Returns the next write sequence number. Every shard that is already on the disk has a lower
+    /// [`super::StoredCopy::sequence`]. Shards that are stored or moved later get this number or a
     /// higher one.
     pub fn next_sequence(&self) -> u64 {
         self.view.next_sequence()

@@ -1,10 +1,14 @@
 //! A disk's maintenance thread: zeroes segment space before the appender writes to it, creates and
-//! recycles segments, and writes index checkpoints. When idle, it checks that the disk's directory
-//! still exists.
+//! recycles segments, and writes checkpoints of the shard index. When idle, it checks that the
+//! disk's directory still exists. Each use of a segment file is a *generation*, with a sequence
+//! number called its *order*.
 //!
-//! Invariants: the appender is given space only after the file system has allocated it and the
-//! segment file's directory entry is flushed. If checkpoints rely on the `generation_journal`, each
-//! new segment generation is recorded there before it starts.
+//! Invariants:
+//!
+//! - The appender is given space only after the file system has allocated it and the segment file's
+//!   directory entry is flushed.
+//! - If checkpoints include segment headers, each new generation is recorded in the
+//!   `generation_journal` before it starts.
 
 use super::errors::{is_no_space, is_out_of_descriptors};
 use super::generation_journal::{self, GenerationJournal};
@@ -25,8 +29,8 @@ const ZERO_BUFFER_BYTES: usize = 256 << 10;
 const ZERO_STEP_BYTES_MIN: u32 = 1 << 20;
 /// Interval between directory checks. A full disk rechecks its free space at the same interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// If writes to a reopened index keep failing for this long, and fjall reports no underlying cause,
-/// the index is considered corrupt.
+/// The index is considered corrupt if writes to it keep failing for this long after it was
+/// reopened, and its database (fjall) reports no underlying cause.
 const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Maintenance<D: Disk> {
@@ -34,16 +38,16 @@ pub(super) struct Maintenance<D: Disk> {
     pub(super) engine: D::Engine,
     zeroes: AlignedBuffer,
     /// Separate file descriptors for zeroing the active and the next segment, each with its segment
-    /// number. The kernel reports a write-back error only once per descriptor, so with a shared
-    /// descriptor, zeroing could consume an error that the appender's flush must see.
+    /// number. The kernel reports a write-back error only once per descriptor. If zeroing used the
+    /// appender's descriptor, it could consume an error that the appender's flush must see.
     zeroing_files: Vec<(u32, D::File)>,
     /// Time of the last directory and free space check.
     last_check_at: Instant,
     /// When checkpoint writes started failing for a reason other than a full disk.
     index_failing_since: Option<Instant>,
     rebuild_limiter: RebuildLimiter,
-    /// `None` until the journal is opened. It is never opened if no checkpoint relies on it, or if
-    /// the disk has no space for it.
+    /// `None` until the journal is opened. It is not created unless checkpoints include segment
+    /// headers, and the disk has space for it.
     journal: Option<GenerationJournal<D::File>>,
     /// Number of the next segment whose header is checked.
     next_segment_to_check: u32,
@@ -192,8 +196,7 @@ impl<D: Disk> Maintenance<D> {
 
     /// Checks one segment's header per call, in rotation, and rewrites the header if both its
     /// copies are bad. An index rebuild would otherwise miss the segment. The check is needed only
-    /// if checkpoints include the segment headers: without those, startup reads every header
-    /// anyway.
+    /// if checkpoints include the segment headers. Otherwise startup reads every header anyway.
     fn check_next_segment_header(&mut self) -> io::Result<()> {
         let header = {
             let state = self.shared.space.lock();
@@ -363,7 +366,7 @@ impl<D: Disk> Maintenance<D> {
                 self.mark_full(may_use_spare_segments);
                 return Ok(());
             }
-            // Prefer a segment whose blocks have not been returned to the file system.
+            // Prefer a segment that has not been truncated, since its blocks are still allocated.
             let is_released = |number: &u32| state.truncated_segments.contains(number);
             let recycled_number = recyclable_segments.iter().copied().min_by_key(is_released);
             let unused_number = (0..)
@@ -395,9 +398,9 @@ impl<D: Disk> Maintenance<D> {
             None => self.create_segment(&header),
         });
         if result.is_err() {
-            // Do not reuse this generation's order, since it may already be in the journal.
-            // `next_order` is incremented only after the attempt, so that checkpoints taken
-            // meanwhile report the generation as not yet started.
+            // Skip this generation's order, since it may already be in the journal. `next_order` is
+            // not incremented before the attempt, because checkpoints taken during the attempt must
+            // report the generation as not yet started.
             shared.space.lock().next_order += 1;
         }
         match result {
@@ -568,16 +571,16 @@ impl<D: Disk> Maintenance<D> {
 }
 
 /// Returns whether an index that still fails after being reopened may yet recover. fjall hides the
-/// errors of its background threads, so a failure without a cause may be only a temporary lack of
-/// file descriptors.
+/// errors of its background threads. A failure that names no cause may therefore be only a
+/// temporary lack of file descriptors.
 fn is_index_error_transient(error: &fjall::Error, failure_duration: Duration) -> bool {
     let is_unexplained = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
     is_out_of_descriptors(error) || (is_unexplained && failure_duration < INDEX_RECOVERY_TIMEOUT)
 }
 
 /// Returns a task that zeroes the next range of the segment, if fewer than `ahead_bytes` bytes are
-/// zeroed beyond its last record. The range is small while little is zeroed, since the appender may
-/// be waiting for it.
+/// zeroed beyond its last record. If little zeroed space is left, the range is kept small, since
+/// the appender may be waiting for it.
 fn next_zeroing_task<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<MaintenanceTask> {
     let head = head.as_ref()?;
     let target_offset = head

@@ -27,14 +27,14 @@ const MAGIC: [u8; 8] = *b"10-4meta";
 const FORMAT_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 32;
 const GROUP_ENTRY_BYTES: usize = 16;
-/// Maximum number of groups in the file. If there are more, the highest-numbered groups are
-/// omitted.
+/// Maximum number of metadata groups in the file. If there are more, the highest-numbered groups
+/// are omitted.
 const GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_ENTRY_BYTES;
 
 /// The state of the metadata service, as last seen by a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MetadataIncarnation {
-    /// The service's `StateMark`.
+    /// A random id (`StateMark`) that changes when the service is restored or reinitialised.
     pub state_mark: u128,
     /// Each metadata group's applied log index, which must never decrease.
     pub applied_indexes: BTreeMap<MetaGroupId, u64>,

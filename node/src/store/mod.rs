@@ -1,7 +1,8 @@
-//! A disk's shard store: a log of segments with a rebuildable index.
+//! A disk's shard store: a log of segments with a rebuildable index. A *copy* is a shard as stored
+//! on one disk, in one log record.
 //!
-//! Each disk has five threads: `appender` (group commit), two `reader` threads (so that long reads
-//! do not delay short ones), `maintenance` (zeroes segments before they are used, and writes
+//! Each disk has five threads: `appender` (group commit), two `reader` threads (so that large reads
+//! do not delay small ones), `maintenance` (zeroes segments before they are used, and writes
 //! checkpoints) and `compact` (space reclamation). [`DiskStore`] is the handle that submits jobs to
 //! these threads without waiting. The store knows nothing about connections. For the formats, see
 //! `docs/ON_DISK.md`.
@@ -74,10 +75,10 @@ use tenfour_types::{ClusterId, DiskId, Level, NodeId};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use view::StoreView;
 
-/// Maximum number of queued jobs for a disk's appender, and for its readers.
+/// Capacity of each of a disk's job queues (appender and readers), per priority.
 const QUEUE_JOBS_MAX: usize = 4096;
-/// Maximum segment size. After a restart, record sequence numbers jump ahead by a fixed amount, and
-/// a segment must hold fewer records than that amount.
+/// Maximum segment size. A restart skips `RESTART_SEQUENCE_SKIP` record sequence numbers, so a
+/// segment must hold fewer records than that.
 const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
 /// A disk's identity and size limits.
@@ -152,8 +153,8 @@ impl<M: RecordMemory> DiskStore<M> {
         )
     }
 
-    /// Opens an existing disk. Returns only after all segments that the index lacks have been
-    /// scanned.
+    /// Opens an existing disk. Returns only after scanning every segment that the shard index does
+    /// not cover.
     pub fn open<D: Disk>(
         disk: D,
         settings: DiskSettings,
@@ -436,8 +437,8 @@ impl<M> DiskStore<M> {
         self.view.io_mode()
     }
 
-    /// Returns the shards that must be rebuilt: those whose copies are damaged, unreadable or
-    /// missing, and have not been stored again.
+    /// Returns the keys of the shards that need repair: their copies were found damaged, unreadable
+    /// or missing, and have not been rewritten since.
     pub fn damaged_keys(&self) -> Vec<ShardKey> {
         self.view.damaged_keys()
     }
@@ -445,21 +446,22 @@ impl<M> DiskStore<M> {
     /// Prevents all copies on this disk from being tombstoned while the guard is held. Repair holds
     /// the guard while it confirms that a copy exists.
     ///
-    /// Garbage collection fetches the cluster map again after `lock_for_tombstoning`. Its map is
-    /// therefore at least as new as the one under which repair confirmed the copy.
+    /// Garbage collection first waits for these guards in `lock_for_tombstoning`, and then fetches
+    /// the cluster map again. So its map is at least as new as the map that repair used.
     pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
         self.tombstone_lock.read().await
     }
 
-    /// Acquires the exclusive tombstoning lock, waiting for all guards from `pin` to be dropped.
-    /// The caller must hold the lock from before its final metadata query until the tombstones are
-    /// written.
+    /// Acquires the exclusive tombstoning lock, after all guards from `pin` are dropped. The caller
+    /// must take the lock before it last asks the metadata service whether the shards are
+    /// referenced. It must hold the lock until the tombstones are written.
     pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
         self.tombstone_lock.write().await
     }
 
-    /// Reads the stored metadata incarnation from disk. Returns `None` if there is none, and an
-    /// error if it is damaged.
+    /// Reads the metadata incarnation: the metadata service's identity and applied log indexes, as
+    /// this node last saw them. Returns `None` if the disk has no such file, and an error if the
+    /// file is damaged.
     pub fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>> {
         self.view.metadata_incarnation()
     }
@@ -490,8 +492,8 @@ impl<M> DiskStore<M> {
         self.view.copies(cursor, limit.max(1))
     }
 
-    /// Returns the space that tombstoned copies still occupy in segments that are no longer written
-    /// to, in bytes. Updated every half second, and after a segment is compacted.
+    /// Returns the bytes that tombstoned copies still occupy in closed segments. Updated every half
+    /// second, and after a segment is compacted.
     pub fn dead_bytes(&self) -> u64 {
         self.view.dead_bytes()
     }

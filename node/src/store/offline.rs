@@ -1,10 +1,10 @@
 //! Read-only access to a disk's shards while its node is not running.
 //!
-//! The disk is opened as its node would open it: it is locked, the log is replayed, and the index
-//! is rebuilt if it is lost. No records can be appended.
+//! Opening works as it does in a node: it locks the disk, replays the log, and rebuilds the index
+//! if it is lost. No records can be appended.
 //!
-//! Invariant: returned data always matches its key: the header, the digest and every block's CRC
-//! are verified.
+//! Invariant: returned data always belongs to the requested shard key. Each read verifies the
+//! record's header, the shard's digest and every block's CRC.
 
 use super::errors::OpenError;
 use super::index::{CopyPage, Index, REBUILD_MESSAGE};

@@ -1,12 +1,12 @@
 //! Disk recovery: finds the segments, their contents and the end of the log.
 //!
-//! Recovery reads the superblock, the index up to its checkpoint, and the segment headers that the
-//! checkpoint lacks. It then replays what was written since the checkpoint. It is safe to crash at
-//! any point during recovery.
+//! Recovery reads the superblock and the shard index's last checkpoint. Segment headers that are
+//! not in the checkpoint are read from the segments. Recovery then replays the records written
+//! since the checkpoint. It is safe to crash at any point during recovery.
 //!
-//! Invariant: a segment that may hold a record is never removed or overwritten. If both copies of
-//! its header are damaged or unreadable, the segment is quarantined under another name. If too many
-//! segments are affected, the disk is considered failed instead.
+//! Invariant: a segment that may hold a record is never removed or overwritten. A segment's header
+//! is stored twice. If both are damaged or unreadable, the segment is quarantined under another
+//! name. If too many headers are unreadable, the disk is considered failed instead.
 //!
 //! Invariant: records are made durable before they are replayed. After a crash or a failed flush, a
 //! record may be readable from the page cache and still be lost in a power failure.
@@ -27,8 +27,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::Scaled;
 
-/// Added to the highest sequence number found. A crash may leave unacknowledged records past the
-/// end of the log, and all new records must have higher numbers than those.
+/// Number of record sequence numbers that recovery skips. A crash may leave unacknowledged records
+/// past the end of the log, and all new records must have higher numbers than those.
 const RESTART_SEQUENCE_SKIP: u64 = 1 << 20;
 
 /// A disk's recovered state.
@@ -50,8 +50,8 @@ const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// `UNREADABLE_COPIES_MAX` in `reader/unreadable.rs`.
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
-/// Recovers an opened disk. If more than `foreground_segments_max` segments need replay, they are
-/// instead scanned in the background, after the disk is in service (backfill).
+/// Recovers an opened disk. If more than `foreground_segments_max` segments need replay, skips the
+/// replay. Those segments are then scanned in the background, once the disk is in service.
 pub(super) fn recover<D: Disk>(
     disk: &D,
     superblock: &Superblock,
@@ -98,8 +98,8 @@ pub(super) fn recover<D: Disk>(
     {
         let file = Arc::new(disk.open(&file_name(segment_number))?);
         state.cache_file(segment_number, Arc::clone(&file));
-        // Do not assume that the space past the log's end is zeroed: the zeroes that the appender
-        // writes ahead may never have been flushed.
+        // Do not assume that the space past the log's end is zeroed. The appender zeroes space
+        // ahead of its writes, but may have crashed before it flushed those zeroes.
         state.active_head = Some(WriteHead {
             segment_number,
             file,
@@ -116,8 +116,8 @@ pub(super) fn recover<D: Disk>(
     })
 }
 
-/// Two lists by segment number: the headers that were read (`None` if neither copy is valid), and
-/// the I/O errors for those that could not be read.
+/// `(headers that were read, I/O errors of the other headers)`, each with its segment number. A
+/// header is `None` if both of its stored copies are invalid.
 type HeaderReadResults = (Vec<(u32, Option<SegmentHeader>)>, Vec<(u32, io::Error)>);
 
 fn load_segments<D: Disk>(
@@ -151,8 +151,7 @@ fn load_segments<D: Disk>(
             .as_ref()
             .is_ok_and(|(_, unreadable_segments)| unreadable_segments.is_empty())
     {
-        // Read all headers, because the few recent ones cannot show whether the whole disk is
-        // failing.
+        // A few recent headers cannot show whether the whole disk is failing, so read all of them.
         tracing::warn!("failed to read recently written segment headers; reading all headers");
         headers_from_checkpoint.clear();
         read_result = read_headers(disk, &mut engine, &segment_numbers, progress);
@@ -244,8 +243,8 @@ fn checkpointed_headers<D: Disk>(
     Ok(headers.filter(is_trusted).collect())
 }
 
-/// Reads the given segments' headers. Fails if so many are unreadable that the disk must be
-/// failing.
+/// Reads the given segments' headers. Returns an error if all of them, or more than
+/// `UNREADABLE_SEGMENTS_MAX`, are unreadable: the disk is then probably failing.
 fn read_headers<D: Disk>(
     disk: &D,
     engine: &mut D::Engine,
@@ -327,7 +326,8 @@ fn quarantine<D: Disk>(
     Ok(())
 }
 
-/// Returns whether nothing follows the header, as after a crash during segment creation.
+/// Returns whether the segment has no data after its header, as after a crash during segment
+/// creation.
 fn is_blank<D: Disk>(disk: &D, engine: &mut D::Engine, file: &D::File) -> Result<bool, OpenError> {
     if disk.length(file)? <= u64::from(FIRST_RECORD_OFFSET) {
         return Ok(true);

@@ -33,7 +33,7 @@ impl Progress {
         self.step_count.load(Ordering::Relaxed)
     }
 
-    /// Cancels the scan, which then fails at its next step.
+    /// Cancels the scan. The next call to `record_step` then fails.
     pub fn cancel(&self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }

@@ -2,9 +2,11 @@
 //! in batches.
 //!
 //! Foreground jobs have priority over background jobs (repair and scrub), but every batch includes
-//! a few background jobs. That number grows with the background backlog, so an urgent background
-//! task can get more disk time by submitting more jobs at once. Background jobs also yield to the
-//! foreground jobs of a sibling queue, which is another thread's queue for the same disk.
+//! a few background jobs. The larger the background backlog, the more are included. So an urgent
+//! background task can get more disk time by submitting more jobs at once.
+//!
+//! A queue may have a *sibling*: another thread's queue for the same disk. Background jobs also
+//! yield to the sibling's foreground jobs.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -16,8 +18,8 @@ const BACKGROUND_BATCH_MAX: usize = 8;
 /// Under foreground load, a batch takes `1 / BACKGROUND_SHARE_DIVISOR` of the waiting background jobs,
 /// rounded up.
 const BACKGROUND_SHARE_DIVISOR: usize = 8;
-/// How long the queue counts as busy after a foreground job, since more foreground jobs tend to
-/// follow.
+/// A queue is *busy* for this long after a foreground job, since more tend to follow. A busy queue
+/// takes fewer background jobs per batch.
 const BUSY_WINDOW: Duration = Duration::from_millis(100);
 
 /// Jobs waiting for one thread.
@@ -63,7 +65,7 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Adds a foreground job. If the queue is full or closed, the error carries the job back.
+    /// Adds a foreground job. If the queue is full or closed, returns the job inside the error.
     pub(super) fn push(&self, job: T) -> Result<(), PushError<T>> {
         self.add(job, |state| &mut state.foreground_jobs)
     }
@@ -140,14 +142,16 @@ impl<T> Queue<T> {
             .take_batch(batch, foreground_limit, Instant::now(), is_sibling_busy);
     }
 
-    /// Returns whether the sibling queue, if any, had a foreground job within the last `window`.
+    /// Returns whether the sibling queue, if any, has a waiting foreground job or took one within
+    /// the last `window`.
     pub(super) fn is_sibling_busy(&self, window: Duration) -> bool {
         self.sibling
             .as_ref()
             .is_some_and(|sibling_queue| sibling_queue.had_recent_foreground_job(window))
     }
 
-    /// Returns whether this queue had a foreground job within the last `window`.
+    /// Returns whether this queue has a waiting foreground job or took one within the last
+    /// `window`.
     fn had_recent_foreground_job(&self, window: Duration) -> bool {
         let state = self.state.lock();
         !state.foreground_jobs.is_empty()

@@ -1,9 +1,11 @@
-//! Replaces a damaged index with an empty one while the disk stays in service.
+//! Replaces a disk's damaged shard index with an empty one while the disk stays in service.
 //!
-//! Appends are paused during the swap, so that the gap (the range of the log that the new index
-//! does not cover) has an exact end. A crash leaves either an index with no checkpoint, or a
-//! checkpoint that records the gap. Invariant: while the new index is incomplete, a missing row is
-//! never taken to mean that the shard is absent.
+//! The *gap* is the range of the log that the new index does not cover. Appends are paused during
+//! the swap, so that the gap has an exact end. A crash leaves either an index with no checkpoint,
+//! or a checkpoint that records the gap.
+//!
+//! Invariant: while the new index is incomplete, a missing row is never taken to mean that the
+//! shard is absent.
 
 use super::DiskStore;
 use super::errors::{OpenError, is_out_of_descriptors};
@@ -105,7 +107,7 @@ fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
 
 impl<M> DiskStore<M> {
     /// Returns the progress of an index rebuild, if one is running. During a rebuild the disk still
-    /// stores and reads shards, but returns a retryable error for those that are not indexed yet.
+    /// stores and reads shards. Reading a shard that is not indexed yet returns a retryable error.
     /// Shards cannot be deleted or listed until the rebuild ends.
     pub fn rebuild_progress(&self) -> Option<&Progress> {
         self.view.rebuild_progress()
@@ -133,7 +135,6 @@ impl<F> Space<F> {
         state.is_appending
     }
 
-    /// Marks the end of an append.
     pub(super) fn end_append(&self) {
         self.lock().is_appending = false;
     }

@@ -27,7 +27,7 @@ use tenfour_types::{Digest, ShardIndex, StripeId};
 pub trait RecordMemory: DerefMut<Target = [u8]> + Send + 'static {}
 impl<M: DerefMut<Target = [u8]> + Send + 'static> RecordMemory for M {}
 
-/// The key of a shard copy on its disk.
+/// Identifies a shard among those stored on one disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ShardKey {
     pub stripe: StripeId,
@@ -114,7 +114,8 @@ impl From<&ShardKey> for CopyKey {
     }
 }
 
-/// A verified record in memory with zeroed padding, ready to be stamped and written.
+/// A verified record in memory, with zeroed padding. Before it is written it needs a stamp: a
+/// prefix that holds the segment's generation id and the record's sequence number.
 pub struct VerifiedRecord<M> {
     memory: M,
     header: ShardHeader,
@@ -135,8 +136,8 @@ impl<M: RecordMemory> VerifiedRecord<M> {
     }
 
     /// Builds a record around a payload that is already in `memory`, after the space for the
-    /// header. The payload is not checked here: the caller must have verified it against
-    /// `block_sums`, and the header's digest must derive from `block_sums`. Returns `None` if the
+    /// header. This function does not check the payload: the caller must have verified it against
+    /// `block_sums`. The header's digest must also derive from `block_sums`. Returns `None` if the
     /// lengths are inconsistent.
     pub(crate) fn from_verified_payload(
         mut memory: M,
@@ -183,7 +184,6 @@ fn payload_end(header: &ShardHeader) -> usize {
     payload_offset_bytes(header.payload_bytes as usize) + header.payload_bytes as usize
 }
 
-/// Zeroes the padding after the payload.
 fn zero_padding(header: &ShardHeader, memory: &mut [u8]) {
     if let Some(padding) = memory.get_mut(payload_end(header)..header.record_bytes()) {
         padding.fill(0);
@@ -209,7 +209,8 @@ fn verify_record(memory: &[u8], received_bytes: usize) -> Result<ShardHeader, Sh
     Ok(header)
 }
 
-/// Marks one copy of a shard as deleted.
+/// Marks one stored copy of a shard as deleted. The segment generation id and the sequence number
+/// identify the record that holds the copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tombstone {
     pub key: ShardKey,
@@ -256,7 +257,8 @@ impl Tombstone {
     }
 }
 
-/// Encodes an unstamped tombstone record. Entries beyond [`TOMBSTONES_PER_RECORD_MAX`] are ignored.
+/// Encodes a tombstone record, without its stamp. Entries beyond [`TOMBSTONES_PER_RECORD_MAX`] are
+/// ignored.
 pub fn encode_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
     let entries = entries.get(..TOMBSTONES_PER_RECORD_MAX).unwrap_or(entries);

@@ -1,5 +1,6 @@
-//! Applies log records to the index: a later copy of a shard supersedes an earlier one, and a
-//! tombstone removes the copy that it identifies.
+//! Applies log records to the shard index. A shard may be written more than once, and each of its
+//! records is a *copy*. A later copy supersedes an earlier one. A tombstone removes only the copy
+//! that it identifies.
 //!
 //! Records are applied in write order. Invariant: reapplying a record is harmless as long as all
 //! later records are reapplied too. Replay may therefore start anywhere before the first unindexed
@@ -19,12 +20,11 @@ pub(super) struct RedoChanges {
     pub(super) added_row: Option<(ShardKey, IndexRow)>,
     /// The older copy that the record supersedes.
     replaced_row: Option<IndexRow>,
-    /// Set if the index already has this record's copy of the shard, or a later copy. Holds that
-    /// index row.
+    /// The index row of this record's copy or of a later one, if the index already has such a row.
     pub(super) already_indexed_row: Option<(ShardKey, IndexRow)>,
     /// The copies that the record's tombstones delete.
     tombstoned_rows: BTreeMap<ShardKey, IndexRow>,
-    /// The segment generations that the record's tombstones refer to.
+    /// The generation ids of the segments that hold the copies named by the record's tombstones.
     tombstoned_generations: Vec<u64>,
 }
 
@@ -71,7 +71,7 @@ impl RedoChanges {
         Ok(changes)
     }
 
-    /// Applies the changes to the index and the segments' live counts.
+    /// Applies the changes to the index, and to the segments' counts of live records and bytes.
     pub(super) fn apply<F>(self, index: &Index, state: &mut State<F>, segment_number: u32) {
         let Self {
             added_row,

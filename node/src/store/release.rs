@@ -1,8 +1,11 @@
 //! Returns the space of free segments to the file system, by truncating them to their headers.
 //!
-//! A truncated file keeps its header and generation. Recovery therefore sees an empty segment, and
-//! tombstones that refer to that generation are still kept. Invariant: only recyclable segments are
-//! truncated, so a crash before or after the truncation loses nothing that is needed.
+//! A truncated file keeps its header, and so its generation id (the id of the current use of the
+//! file). Recovery therefore sees an empty segment, and tombstones that refer to that id are still
+//! kept.
+//!
+//! Invariant: only recyclable segments are truncated, so a crash before or after the truncation
+//! loses nothing that is needed.
 
 use super::errors::{is_no_space, is_out_of_descriptors};
 use super::segment::{FIRST_RECORD_OFFSET, file_name};
@@ -17,15 +20,15 @@ use tenfour_types::Scaled;
 /// the segment. It also gives time to any read that looked up a record just before the record was
 /// deleted or moved.
 pub(super) const TRUNCATE_DELAY: Duration = Duration::from_secs(15);
-/// Sizes the reserve of free segments that are not truncated: one for every 16 segments' worth of
-/// live data.
+/// One free segment is left untruncated for every this many segments' worth of live data.
 const LIVE_SEGMENTS_PER_RETAINED_SEGMENT: u64 = 16;
 const RETAINED_SEGMENTS_MAX: u64 = 4;
-/// Time limit for one pass over the free segments, since the appender may be waiting for this
-/// thread.
+/// Time limit for one pass over the free segments. The pass runs on the maintenance thread, and the
+/// appender may be waiting for that thread.
 const PASS_DURATION_MAX: Duration = Duration::from_millis(50);
 
-/// Maps the generation of each free, untruncated segment to the time when it was first seen free.
+/// Maps the generation id of each free, untruncated segment to the time when it was first seen
+/// free.
 #[derive(Default)]
 pub(super) struct SegmentReleaser(HashMap<u64, Instant>);
 

@@ -1,4 +1,9 @@
-//! Log replay: adds the records written after the last checkpoint to the index.
+//! Log replay: adds the records written after the last checkpoint to the shard index.
+//!
+//! The log is a sequence of segments, sorted by the `order` counter in their headers. Segment files
+//! are reused, and each use is a *generation* with a new `order`. The *gap* is a part of the log
+//! that an unfinished index rebuild has not indexed yet. The *backfill* is the background scan that
+//! indexes the gap.
 
 use super::appender::BATCH_BYTES_MAX;
 use super::errors::OpenError;
@@ -48,9 +53,10 @@ fn rewrite_range<E: Engine>(
     Ok(engine.flush(file)?)
 }
 
-/// Returns whether a segment that the checkpoint covers has no summary in the index. Such a segment
-/// may hold shards that are missing from the live counts. Empty segments are ignored, because they
-/// are left behind when the disk fills up while a segment is being created.
+/// Returns whether the checkpoint covers a segment for which the index has no summary (its saved
+/// live record and byte counts). Such a segment may hold shards that are not counted. Empty
+/// segments are ignored, because they are left behind when the disk fills up while a segment is
+/// being created.
 fn has_segment_without_summary<D: Disk>(
     disk: &D,
     segments: &BTreeMap<u32, Segment>,
@@ -144,8 +150,8 @@ impl<'a, D: Disk> Replay<'a, D> {
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
         // On a full disk, `order` values may have been assigned to segment generations that were
-        // never created. Do not reuse those values, or the next startup would assume that the
-        // checkpoint covers the new generation.
+        // never created. Skip those values. If a new generation used one, the next startup would
+        // assume that the checkpoint covers it.
         state.next_order = state.next_order.max(headers_below_order.unwrap_or(0));
         Ok(Self {
             disk,
@@ -177,9 +183,9 @@ impl<'a, D: Disk> Replay<'a, D> {
             .collect();
         headers.sort_unstable_by_key(|header| header.order);
         self.state.checkpointed_order = self.start_position.order;
-        // Find the segment that may hold a torn write: the last one with records, since
-        // preallocated segments after it may be empty. If no segment started since the checkpoint
-        // has records, use the segment that was active at the checkpoint.
+        // Find the segment that may hold a torn write. It is the last one with records: any later
+        // segments are preallocated and empty. If all segments started since the checkpoint are
+        // empty, use the segment that was active at the checkpoint.
         let checkpoint_segment_position = headers
             .iter()
             .position(|header| header.order == self.start_position.order)

@@ -1,15 +1,16 @@
 //! Scans a segment for records, from its start or from a checkpoint position.
 //!
-//! A record is valid if:
+//! Each record starts with a *stamp*, which names its segment generation (the current use of the
+//! segment file), offset, length and sequence number. A record is valid if:
 //! - its stamp matches the segment's generation and the record's offset,
 //! - its sequence number is higher than those of the preceding records,
 //! - its header agrees with the stamp, and
-//! - its block table matches the digest.
+//! - its table of block checksums matches the shard's digest.
 //!
 //! In the last segment written, payloads are verified too, because the last group commit may be
-//! torn. Torn records must be erased: once the log has moved on to another segment, an index
-//! rebuild no longer verifies their payloads and would accept them. An unreadable record may be
-//! intact, so it is not treated as torn.
+//! torn. Torn records must be erased. Otherwise a later index rebuild would accept them, since it
+//! does not verify the payloads in older segments. An unreadable record may be intact, so it is not
+//! treated as torn.
 //!
 //! After damage, the scan continues block by block, so bit rot in one record loses only that
 //! record. Object data cannot be mistaken for a record, because clients cannot know the segment's

@@ -45,7 +45,6 @@ pub struct SegmentHeader {
     pub number: u32,
 }
 
-/// Returns the file name of a segment.
 pub fn file_name(number: u32) -> String {
     format!("{FILE_PREFIX}{number:08}")
 }
@@ -87,8 +86,8 @@ impl SegmentHeader {
         body.try_into().unwrap_or([0; 64])
     }
 
-    /// Decodes one copy of the header. Returns `None` if it is damaged, is not a segment header, or
-    /// has an unsupported format version.
+    /// Decodes one of the header's two copies. Returns `None` if it is damaged, is not a segment
+    /// header, or has an unsupported format version.
     pub fn from_bytes(block: &[u8]) -> Option<Self> {
         let (body, crc) = block.get(..64)?.split_at_checked(CRC_OFFSET)?;
         if crc64(body).to_le_bytes() != crc {
@@ -124,8 +123,8 @@ impl SegmentHeader {
     }
 
     /// Reads the files' headers concurrently, and returns the newer valid copy for each file. If a
-    /// file has no valid copy and a read failed, its result is the read error, since the unread
-    /// copy may be intact.
+    /// file has no valid copy, its result is `Ok(None)`. If one of its reads also failed, the
+    /// result is that error instead, since the unread copy may be intact.
     pub(super) fn read<E: Engine>(
         engine: &mut E,
         files: &[E::File],

@@ -127,7 +127,7 @@ impl<D: Disk> Shared<D> {
         let free_bytes = self.disk.free_bytes()?;
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
-        // The current size of a closed or incomplete index understates the size of a complete one.
+        // A closed or incomplete index is smaller on disk than the complete index will be.
         let is_index_incomplete =
             index_bytes == 0 || self.index.is_broken() || self.index.is_partial();
         let mut state = self.space.lock();
@@ -160,7 +160,7 @@ impl<D: Disk> Shared<D> {
     }
 
     /// Returns whether there is space for an index write. Call this before writing, because fjall
-    /// does not recover from a failed write.
+    /// (the index's key-value store) does not recover from a failed write.
     pub(super) fn has_space_for_index(&self) -> bool {
         let needed_bytes = u64::from(self.space.segment_bytes) / 4;
         self.disk
@@ -168,8 +168,8 @@ impl<D: Disk> Shared<D> {
             .is_ok_and(|free_bytes| free_bytes >= needed_bytes)
     }
 
-    /// Converts an index read error to a `ShardError`, and starts a rebuild if the index is
-    /// damaged. The result is retryable unless the disk is poisoned.
+    /// Converts an index read error to a `ShardError`, and triggers a rebuild if the index is
+    /// damaged. The returned error is retryable unless the disk is poisoned.
     pub(super) fn handle_index_error(&self, error: &fjall::Error) -> ShardError {
         if is_out_of_descriptors(error) {
             tracing::debug!(
@@ -202,8 +202,8 @@ impl<D: Disk> Shared<D> {
     }
 
     /// Returns the shard's location on this disk. Returns `NotFound` if the index has no row for
-    /// it, or if the row's segment has since been recycled. While the index is incomplete, the
-    /// shard may still exist, so the error is the retryable `Overloaded` instead.
+    /// it, or if the row's segment has since been recycled. While the index is incomplete, such a
+    /// shard may still exist, so the retryable `Overloaded` is returned instead.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let index_generation = self.index.generation();
         match self.locate_indexed(key) {
@@ -214,7 +214,8 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Like `locate`, but returns `NotFound` even if an unindexed copy may exist.
+    /// Like `locate`, but returns `NotFound` even while the index is incomplete and the shard may
+    /// exist.
     pub(super) fn locate_indexed(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let row = self.health.timers.lookups.time(|| self.index.get(key));
         let row = row
@@ -229,7 +230,7 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Like `locate`, but returns `None` if the copy or its segment does not exist. Fails if the
+    /// Like `locate`, but returns `None` if the shard or its segment does not exist. Fails if the
     /// index is unavailable.
     pub(super) fn find_copy(&self, key: &ShardKey) -> Result<Option<IndexRow>, ShardError> {
         match self.locate(key) {
@@ -239,8 +240,8 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Returns whether the segment is still in this generation, which means that none of its
-    /// records has been overwritten.
+    /// Returns whether the segment file still has this generation id. The id changes when the file
+    /// is recycled, so a match means that none of its records has been overwritten.
     pub(super) fn is_current_generation(&self, segment_number: u32, generation: u64) -> bool {
         self.space
             .lock()
@@ -249,7 +250,7 @@ impl<D: Disk> Shared<D> {
             .is_some_and(|segment| segment.header.generation_id == generation)
     }
 
-    /// Returns the segment's file and generation.
+    /// Returns the segment's file and its current generation id.
     pub(super) fn open_segment(&self, segment_number: u32) -> io::Result<(Arc<D::File>, u64)> {
         let generation = self
             .space
@@ -274,7 +275,7 @@ pub(super) fn disk_span(disk_id: DiskId, dir: &Path) -> tracing::Span {
     tracing::error_span!("disk", %disk_id, directory = %dir.display())
 }
 
-/// Spawns a named thread. If it panics, `on_panic` receives the message.
+/// Spawns a named storage thread. If it panics, `on_panic` receives the panic message.
 pub(super) fn spawn(
     name: &str,
     health: &Health,

@@ -34,8 +34,8 @@ pub struct Superblock {
     pub disk_id: DiskId,
     /// The node on which the disk was created.
     pub node: NodeId,
-    /// Chosen at random when the disk is created. The disk's segments and index carry the same
-    /// value.
+    /// A random id that is chosen when the disk is created and never changes. The disk's segments
+    /// and index carry the same value.
     pub generation: u64,
     /// Length of every segment.
     pub segment_bytes: u32,
@@ -153,7 +153,8 @@ pub(super) fn create<D: Disk>(
     })
 }
 
-/// Opens the superblock of an existing disk, and rejects it unless it has the expected identity.
+/// Opens and locks the superblock of an existing disk. Fails unless its cluster, node and disk ids
+/// match `expected`.
 pub(super) fn open<D: Disk>(
     disk: &D,
     expected: (ClusterId, NodeId, DiskId),

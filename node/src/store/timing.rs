@@ -16,8 +16,8 @@ const CONCURRENT_OPS_MAX: usize = 2;
 #[derive(Default)]
 pub(super) struct OpTimer {
     latencies: Histogram,
-    /// One slot per thread: the start time of its current operation, in milliseconds since
-    /// [`CLOCK_ORIGIN`], plus one. 0 means idle.
+    /// Start times of the operations in progress, from [`now_ms`]. Each operation claims one
+    /// element, and 0 marks an unused element.
     start_times_ms: [AtomicU64; CONCURRENT_OPS_MAX],
 }
 

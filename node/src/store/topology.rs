@@ -22,7 +22,7 @@ const MAGIC: [u8; 8] = *b"10-4topo";
 /// Maximum file size; far more than the addresses of the largest cluster need.
 pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
 
-/// Returns the topology stored in `dir`, if `dir` is a disk of `cluster`. Performs blocking I/O.
+/// Returns the topology stored in `dir`, if `dir` is a disk of `cluster`. Blocks on disk I/O.
 pub fn read_topology_in(dir: &Path, cluster: ClusterId) -> Option<Topology> {
     read_superblock_in(dir)
         .ok()?
@@ -31,7 +31,7 @@ pub fn read_topology_in(dir: &Path, cluster: ClusterId) -> Option<Topology> {
 }
 
 /// Reads the topology. Returns `None` if the file is missing or damaged. That is not an error,
-/// because the node rewrites the file and other disks have copies.
+/// because the node rewrites the file and its other disks store the same topology.
 pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
     let try_read = || {
         let file = disk.open(FILE_NAME)?;

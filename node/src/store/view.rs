@@ -54,7 +54,7 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
             .index
             .page(cursor, limit)
             .map_err(|error| self.handle_index_error(&error))?;
-        // Never return a page from an incomplete index: the caller would treat the missing copies
+        // Never return a page from an incomplete index: the caller would treat the unlisted shards
         // as lost.
         if self.index.was_complete_since(index_generation) {
             Ok(page)
@@ -69,8 +69,8 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
         incarnation.write(&self.disk)
     }
     fn write_topology(&self, topology: &Topology) -> io::Result<()> {
-        // Check the superblock first, so that nothing is written into the mount point of a disk
-        // that was just unmounted.
+        // Check that the superblock file still exists, so that nothing is written into the mount
+        // point of a disk that was just unmounted.
         self.disk
             .identity(super::superblock::SUPERBLOCK_FILE_NAME)?;
         super::topology::write(&self.disk, topology)

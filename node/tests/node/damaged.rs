@@ -1,4 +1,4 @@
-//! Helpers to damage an index, and to wait while a disk rebuilds it.
+//! Helpers to damage a disk's shard index, and to wait while the disk rebuilds it.
 
 use crate::support::TestStore;
 use fjall::{Database, KeyspaceCreateOptions};
@@ -52,8 +52,8 @@ pub fn retry_until_rebuilt<T>(
     })
 }
 
-/// Flushes fjall's memtables to its table files, as fjall would under load. Fails if the index is
-/// already damaged.
+/// Flushes the memtables of fjall (the index's LSM store) to its table files, as would happen under
+/// load. Fails if the index is already damaged.
 pub fn flush_memtables(index_dir: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
     let database = Database::builder(index_dir).open()?;
     for name in keyspaces {

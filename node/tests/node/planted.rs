@@ -1,5 +1,6 @@
-//! Checks that the simulated power cut exposes two planted bugs: acknowledging before fsync, and
-//! not syncing the directory. Acknowledged shards must be lost with either bug, and none without.
+//! Checks that the simulated power cut exposes two planted (deliberately injected) bugs:
+//! acknowledging before fsync, and not syncing the directory. With either bug, the power cut must
+//! lose acknowledged shards. Without a bug, it must lose none.
 
 use crate::support::{Fixture, create, fetch, open, run_in_subprocess, settings, store};
 use tenfour_types::bugs::{Bug, plant};

@@ -1,4 +1,5 @@
-//! Shared test helpers for records, disks and waiting.
+//! Shared test helpers for records, disks and waiting. A test shard's key and payload are derived
+//! from its number and size.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -77,7 +78,6 @@ pub fn record(number: u64, shard_bytes: usize) -> (VerifiedRecord<AlignedBuffer>
     }
 }
 
-/// Returns the key of test shard `number`.
 pub fn key(number: u64, shard_bytes: usize) -> ShardKey {
     ShardKey::from(&header_for(number, &payload(number, shard_bytes), DISK_ID))
 }

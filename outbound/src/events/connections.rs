@@ -54,9 +54,9 @@ impl<P: Protocol> ConnectionPool<P> {
         }
     }
 
-    /// Sends a message. The wait for a free connection has one timeout, and the send itself has
-    /// another. If they shared a timeout, a send could start just before the deadline and time out
-    /// even though the broker stored the message. The retry would then duplicate the message.
+    /// Sends a message. Waiting for a free connection and sending have separate timeouts. With a
+    /// shared timeout, a send could start just before the deadline, and time out even though the
+    /// broker stored the message. The retry would then duplicate the message.
     pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
         let acquire_permit = async {
             let permit = self

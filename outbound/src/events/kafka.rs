@@ -1,5 +1,5 @@
-//! Sends events to a Kafka topic. All events of one object go to the same partition, so that they
-//! stay in order.
+//! Sends S3 event notifications to a Kafka topic. All events of one object go to the same
+//! partition, so that they stay in order.
 
 mod wire;
 

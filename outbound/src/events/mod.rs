@@ -1,5 +1,5 @@
-//! Event notification targets: the webhooks, NATS subjects and Kafka topics in the gateway's
-//! configuration.
+//! Destinations (targets) of S3 event notifications: the webhooks, NATS subjects and Kafka topics
+//! in the gateway's configuration.
 //!
 //! A message counts as delivered once its target has acknowledged it.
 
@@ -22,7 +22,6 @@ use webhook::Webhook;
 
 /// Timeout for sending one message.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum length of a target name.
 const NAME_BYTES_MAX: usize = 64;
 
 /// Configuration of event notifications.
@@ -62,7 +61,8 @@ pub enum EventTarget {
     },
 }
 
-/// A bearer token that authenticates the gateway to a webhook. Redacted in `Debug` output.
+/// A secret with which the gateway authenticates itself, such as a webhook's bearer token. Redacted
+/// in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(pub String);
 
@@ -122,9 +122,8 @@ impl SendError {
         }
     }
 
-    /// Whether the target rejected this event with a client error (HTTP 4xx). A retry is expected
-    /// to fail too, unless the cause is a temporary problem that makes the target reject every
-    /// event.
+    /// Whether the target rejected this event with a client error (HTTP 4xx). A retry will probably
+    /// fail too. The exception is a temporary problem that makes the target reject every event.
     pub fn is_rejection(&self) -> bool {
         self.is_rejection
     }
@@ -203,8 +202,8 @@ impl EventTargets {
             .is_some_and(|(target_kind, _)| *target_kind == kind)
     }
 
-    /// Delivers a message to the named target. Messages with the same key stay in order, provided
-    /// that the caller sends each one only after the previous one was delivered.
+    /// Delivers a message to the named target. Messages with the same `ordering_key` stay in order,
+    /// provided that the caller waits for each delivery before it sends the next message.
     pub async fn send(
         &self,
         target_name: &str,

@@ -1,11 +1,13 @@
-//! Publishes events to NATS: <https://docs.nats.io/reference/reference-protocols/nats-protocol>.
+//! Publishes S3 event notifications to NATS:
+//! <https://docs.nats.io/reference/reference-protocols/nats-protocol>.
 //!
 //! Core NATS does not acknowledge messages, but a server handles a connection's operations in
 //! order. Each `PUB` is therefore followed by a `PING`. The message was accepted if the `PONG`
 //! arrives with no `-ERR` before it. This check needs no permission other than publishing to the
 //! subject.
 //!
-//! With JetStream, the gateway instead waits for the stream's acknowledgement on a reply subject.
+//! With JetStream (the persistence layer of NATS), the gateway instead waits for an acknowledgement
+//! on a reply subject.
 
 use super::SendError;
 use super::connections::{Protocol, dial, first_success};

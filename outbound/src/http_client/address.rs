@@ -1,12 +1,12 @@
-//! Detects host names and addresses whose meaning depends on the machine that connects, such as
-//! loopback and link-local addresses. Through a proxy, a request to one of them would reach the
-//! wrong machine.
+//! Detects *host-relative* names and addresses: those whose meaning depends on the machine that
+//! connects, such as loopback and link-local addresses. Through a proxy, a request to one of them
+//! would reach the wrong machine.
 
 use hyper::Uri;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// The IPv6 address of EC2's instance metadata service. The IPv4 address needs no constant, because
-/// it is link-local.
+/// The IPv6 address of EC2's instance metadata service. Its IPv4 address is link-local, so it needs
+/// no constant.
 const EC2_METADATA_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 const HOST_RELATIVE_NAMES: [&str; 4] = [
     "localhost",

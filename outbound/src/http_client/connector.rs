@@ -22,9 +22,8 @@ use tower_service::Service;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// A failure to connect through a proxy. A `RequestError` displays only its innermost cause. This
-/// error has no `source`, so that it is the innermost cause and the displayed message names the
-/// proxy.
+/// A failure to connect through a proxy. This error deliberately has no `source`. A `RequestError`
+/// displays only its innermost cause, and that message must name the proxy.
 #[derive(Debug, thiserror::Error)]
 enum ProxyError {
     #[error("proxy {0} is not supported: its URL must start with http://")]
@@ -64,9 +63,9 @@ impl Connector {
         })
     }
 
-    /// Whether a proxied request needs a `CONNECT` tunnel, which is the case for HTTPS and whenever
-    /// `addresses` is set. Other requests are sent to the proxy for forwarding, because proxies
-    /// usually allow tunnels only to port 443.
+    /// Whether a proxied request needs a `CONNECT` tunnel. It does for HTTPS, and whenever
+    /// `pinned_addresses` is set. Other requests are sent to the proxy for forwarding, because
+    /// proxies usually allow tunnels only to port 443.
     pub(super) fn needs_tunnel(&self, uri: &Uri) -> bool {
         self.pinned_addresses.is_some() || uri.scheme_str() == Some("https")
     }

@@ -38,8 +38,8 @@ pub struct HttpClientOptions<'a> {
     /// A PEM file of CA certificates to trust instead of the system's root certificates.
     pub ca_file: Option<&'a Path>,
     /// If set, the client connects only to these addresses and does not resolve the URL's host.
-    /// With a proxy, the client requests a tunnel to the IP address rather than to the host name,
-    /// which the proxy could resolve to an address that the caller has not checked.
+    /// With a proxy, the client requests a tunnel to the IP address. Given the host name, the proxy
+    /// could resolve it to an address that the caller has not checked.
     pub addresses: Option<Vec<SocketAddr>>,
     /// Total timeout for connecting, divided evenly among the host's addresses.
     pub connect_timeout: Option<Duration>,

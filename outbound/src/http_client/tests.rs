@@ -8,8 +8,8 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 
-/// The `Proxy-Authorization` value for `user:secret`, lowercased like the request heads that
-/// `respond_to_request` returns.
+/// The `Proxy-Authorization` value for `user:secret`. It is in lower case, because
+/// `respond_to_request` converts the request's headers to lower case.
 const PROXY_CREDENTIALS: &str = "basic dxnlcjpzzwnyzxq=";
 
 fn client_with_env(options: HttpClientOptions<'_>, env_vars: &[(&str, &str)]) -> HttpClient {
@@ -29,7 +29,8 @@ async fn bind_mock_proxy() -> (TcpListener, String) {
     (listener, url)
 }
 
-/// Reads one bodyless request, responds with `status`, and returns the request head in lower case.
+/// Reads one request without a body, and responds with `status`. Returns the request head (request
+/// line and headers) in lower case.
 async fn respond_to_request(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     status: &str,

@@ -1,5 +1,6 @@
-//! Tests stepwise growth, shrinking and reweighting, as the balancer performs them. The expected
-//! slot counts are computed independently of the placement code.
+//! Tests that the balancer's stepwise moves handle growth, shrinking and reweighting. A *slot*
+//! assigns one shard index of a placement group to a disk. The expected slot counts are computed
+//! independently of the placement code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{

@@ -1,14 +1,12 @@
-//! The endpoints that a process advertises to its peers. For `shm`, they include the host's
-//! identity.
-//!
-//! ```text
-//! shm@41d6a3c8b2f0917e:/run/tenfour/node.sock     tcp:10.0.0.4:9201     verbs:10.0.0.4:9201
-//! ```
+//! The endpoints that a process advertises to its peers. A shared-memory (`shm`) endpoint includes
+//! a host id, as in `shm@41d6a3c8b2f0917e:/run/tenfour/node.sock`. Network endpoints have none:
+//! `tcp:10.0.0.4:9201`, `verbs:10.0.0.4:9201`.
 //!
 //! A socket path is meaningful on one host only. The host id keeps other hosts from trying the
-//! path, where they might find an unrelated socket. The id is only a hint, and not a security
-//! measure. The peer is authenticated by the key in the handshake, and by the service's own checks
-//! before it accepts a connection.
+//! path, where they might find an unrelated socket.
+//!
+//! The host id is only a hint, not a security measure. Peers are authenticated with the cluster key
+//! during the handshake. The service also makes its own checks before it accepts a connection.
 
 use crate::{Endpoint, EndpointError};
 use std::fmt;
@@ -23,7 +21,8 @@ pub struct HostId(u64);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AdvertisedEndpoint {
     pub endpoint: Endpoint,
-    /// `None` if the endpoint does not depend on the host, or the host is unknown.
+    /// The host on which the endpoint's unix socket exists. `None` for network endpoints, and if
+    /// the host id is unknown.
     pub host: Option<HostId>,
 }
 

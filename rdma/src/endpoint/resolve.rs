@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 /// How long to wait for a lookup before using the last known addresses.
 const CACHE_FALLBACK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of cached names.
+/// Maximum number of host names in the address cache.
 const CACHE_ENTRIES_MAX: usize = 4096;
 
 static CACHE: Mutex<BTreeMap<String, CacheEntry>> = Mutex::new(BTreeMap::new());
@@ -100,15 +100,18 @@ async fn connect_to_first_reachable<T, F: Future<Output = io::Result<T>>>(
     result
 }
 
-/// Returns the addresses to listen on when `name` is advertised to peers. `addresses` is what
-/// `name` resolves to on this machine; peers resolve it on their own hosts, and may get a different
-/// result.
+/// Returns the addresses to listen on when the host name `name` is advertised to peers. `addresses`
+/// is what `name` resolves to on this machine. Peers resolve `name` on their own hosts, and may get
+/// a different result.
 ///
 /// Many systems map their own name to a loopback address (127.0.1.1 in Debian's `/etc/hosts`),
-/// which other machines cannot reach. If this machine's own name resolves only to loopback
-/// addresses, the result is the wildcard address. Any other name that resolves only to loopback
-/// addresses is rejected, unless it contains `localhost`. The wildcard is not used for a rejected
-/// name, because the operator may have meant the listener to stay local.
+/// which other machines cannot reach. If `name` resolves only to loopback addresses, the result
+/// depends on the name:
+///
+/// - A name that contains `localhost` keeps its loopback addresses.
+/// - This machine's own name yields the wildcard address.
+/// - Any other name is an error. The wildcard would be unsafe here, because the operator may have
+///   meant the listener to stay local.
 pub fn listen_addresses_for_name(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     listen_addresses_on_host(
         &rustix::system::uname().nodename().to_string_lossy(),
@@ -146,8 +149,9 @@ fn listen_addresses_on_host(
     })
 }
 
-/// Removes the loopback addresses, which other machines cannot reach, unless `name` contains
-/// `localhost`. Fails if that removes all addresses.
+/// Returns `addresses` without the loopback addresses, which other machines cannot reach. Fails if
+/// all of them are loopback addresses. If `name` contains `localhost`, returns `addresses`
+/// unchanged.
 pub fn reachable_addresses(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     let is_localhost = name.to_ascii_lowercase().contains("localhost");
     let (loopback_addresses, other_addresses): (Vec<_>, Vec<_>) = addresses
@@ -195,7 +199,8 @@ async fn system_lookup(name: String) -> LookupResult {
     }
 }
 
-/// Joins the running lookup of a name, or starts one. Also returns the last known addresses.
+/// Joins the running lookup of `name`, or starts one. Returns a receiver for the lookup's result,
+/// and the name's last known addresses.
 fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     name: &str,
     resolver: impl FnOnce(String) -> F,
@@ -360,7 +365,7 @@ mod tests {
             [SocketAddr::new(test_address(2), 9101)]
         );
         // A hung lookup falls back to the cached address after a short delay. The next call joins
-        // that lookup instead of starting another, so it never sees address 3.
+        // the hung lookup instead of starting another, so it never sees the new address 10.0.0.3.
         let fallback_addresses = resolve_with(&name, |_| std::future::pending())
             .await
             .unwrap();

@@ -1,6 +1,6 @@
-//! The table of grants that this end has issued, against which the peer's READs and WRITEs are
-//! checked. A grant permits the peer of one connection to access a range of local memory. The
-//! `handles` module has the types through which callers own a grant.
+//! The table of grants that this end of a connection has issued. A grant permits the peer to access
+//! a range of local memory, and is identified by a key (rkey). The peer's READs and WRITEs are
+//! checked against this table. Callers own grants through the types in the `handles` module.
 //!
 //! During an incoming WRITE, the engine (the code that executes the peer's operations) takes the
 //! buffer out of the grant's table entry, and puts it back afterwards. A buffer therefore always
@@ -9,16 +9,18 @@
 //! quarantined (not reused).
 //!
 //! If the RDMA device enforces access (`verbs`), an entry also has a revocation handle. Revoking
-//! the grant then invalidates the rkey, and the memory is quarantined until the invalidation
-//! completes. The engine never takes such memory out of its entry.
+//! the grant then invalidates the key on the device, and the memory is quarantined until the
+//! invalidation completes. The engine never takes such memory out of its entry.
 //!
 //! *Sealing* a grant means revoking it in order to read what the peer wrote. It is unrelated to
 //! encryption.
 //!
-//! Invariant: after `seal`, `revoke` or drop returns, the engine starts no new access. After `seal`
-//! returns, no access of any kind is in progress or possible. After `revoke` or drop, an RDMA
-//! device may still allow access until it has invalidated the key, and the memory is not reused
-//! until then.
+//! Invariants:
+//!
+//! - After `seal`, `revoke` or drop returns, the engine starts no new access.
+//! - After `seal` returns, no access of any kind is in progress or possible.
+//! - After `revoke` or drop, an RDMA device may still allow access until it has invalidated the
+//!   key. The memory is not reused until then.
 
 mod handles;
 
@@ -38,8 +40,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// Peers address registered memory as this base plus the memory's offset. The base is nonzero, so
-/// that a zeroed address field is invalid.
+/// The address that a peer uses for registered memory is this base plus the memory's offset in the
+/// pool. The base is nonzero, so that a zeroed address field is invalid.
 pub(crate) const ADDRESS_BASE: u64 = 1 << 32;
 
 /// Maximum number of encrypted WRITEs per grant.
@@ -78,10 +80,11 @@ impl GrantEntry {
         self.expires_at.is_some_and(|expires_at| expires_at <= now)
     }
 
-    /// Releases the entry's memory. Returns `Ok` with the memory if it is available now. If the
-    /// RDMA device must invalidate the key first, returns `Err` with a receiver, which then gets
-    /// the buffer if `is_sealing` is set and the grant is writable, and is closed otherwise. Must
-    /// not be called with the table locked.
+    /// Takes the memory back from the peer. Must not be called with the table locked.
+    ///
+    /// Returns `Ok` with the memory if it is available now. Returns `Err` with a receiver if the
+    /// RDMA device must invalidate the key first. After the invalidation, the receiver gets the
+    /// buffer if `is_sealing` is set and the grant is writable. Otherwise the channel just closes.
     fn reclaim(self, is_sealing: bool) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
         let Self {
             revocation, memory, ..
@@ -100,7 +103,7 @@ impl GrantEntry {
     }
 }
 
-/// The source of the key by which a peer refers to a grant.
+/// How a grant's key is obtained. The peer presents that key with every access.
 pub(crate) enum GrantKey {
     /// Chosen at random, and checked in software by this process.
     Random,
@@ -126,8 +129,8 @@ enum GrantedMemory {
     Readable(Frozen),
     /// An incoming WRITE is in progress, and holds the buffer.
     InUse(NextOwner),
-    /// GPU memory, which the engine cannot access. The revocation handle holds the memory's
-    /// registration.
+    /// GPU memory, which only the RDMA device can access. The entry's revocation handle holds the
+    /// memory's registration.
     OnDevice { _keepalive: Option<Keepalive> },
 }
 
@@ -139,8 +142,8 @@ enum NextOwner {
 }
 
 impl GrantTable {
-    /// Adds a grant. On failure, revokes the key on the RDMA device, if the device issued it, and
-    /// returns the memory with the error.
+    /// Adds a grant. On failure, returns the memory together with the error. If the RDMA device
+    /// issued the key, the key is revoked first.
     fn insert(
         self: &Arc<Self>,
         memory: GrantedMemory,
@@ -184,15 +187,16 @@ impl GrantTable {
                             is_revoked: false,
                         });
                     }
-                    // An RDMA device should never reissue a key that is in use. Such a key cannot
-                    // be replaced by a random one, so fail.
+                    // An RDMA device should never reissue a key that is in use. If it does, fail:
+                    // the device would not accept a random key instead.
                     MapEntry::Occupied(_) if device_key.is_some() => break GrantError::NoResources,
                     MapEntry::Occupied(_) => {}
                 }
             },
         };
         drop(state);
-        // Release the device's permission before the caller gets the memory back.
+        // Dropping `permission` revokes the key on the device. Do that before the caller gets the
+        // memory back.
         drop(permission);
         Err((error, memory))
     }
@@ -250,7 +254,7 @@ impl GrantTable {
     }
 
     /// Records an encrypted WRITE that the peer has reported, so that the data is decrypted when
-    /// the grant is sealed. Does nothing if the grant has ended.
+    /// the grant is sealed. Does nothing if the grant is no longer in the table.
     pub(crate) fn record_encrypted_write(
         &self,
         notice: &WriteNotice,
@@ -277,8 +281,8 @@ impl GrantTable {
         self.revoked_during_write.notify_waiters();
     }
 
-    /// Revokes the keys of expired grants on the RDMA device. Returns when the next remaining grant
-    /// expires.
+    /// Revokes the keys of expired grants on the RDMA device. Returns the earliest expiry time
+    /// among the remaining grants.
     #[cfg(feature = "verbs")]
     pub(crate) fn revoke_expired_on_device(&self) -> Option<Instant> {
         let now = Instant::now();
@@ -302,8 +306,8 @@ impl GrantTable {
         next_expiry
     }
 
-    /// Revokes all grants of a closed connection on the device. The grants' owners keep their
-    /// memory.
+    /// Revokes the keys of all grants on the RDMA device, after the connection has closed. The
+    /// grants' owners keep their memory.
     #[cfg(feature = "verbs")]
     pub(crate) fn revoke_all_on_device(&self) {
         let state = self.state.lock();
@@ -319,10 +323,13 @@ impl GrantTable {
             .for_each(|revocation| revocation.revoke(Box::new(|| {})));
     }
 
-    /// Ends a grant. Returns `Ok` with the grant's memory if the memory is idle, and `Ok(None)` if
-    /// there is no such grant. Otherwise returns `Err` with a receiver. Once the engine or the RDMA
-    /// device has finished with the memory, the receiver gets the buffer if `is_sealing` is set,
-    /// and is closed otherwise.
+    /// Revokes a grant. Returns:
+    ///
+    /// - `Ok(Some(memory))` if the grant's memory is idle;
+    /// - `Ok(None)` if there is no such grant;
+    /// - `Err(receiver)` if the engine or the RDMA device still uses the memory. When that use
+    ///   ends, the receiver gets the buffer if `is_sealing` is set. Otherwise the channel just
+    ///   closes.
     fn revoke(
         &self,
         key: u64,
@@ -469,7 +476,7 @@ impl Drop for IncomingWrite {
     }
 }
 
-/// Ends its grant when dropped.
+/// Ownership of one entry in a `GrantTable`. Dropping the handle revokes the grant.
 struct GrantHandle {
     table: Arc<GrantTable>,
     remote: Remote,
@@ -490,8 +497,8 @@ impl GrantHandle {
             .unwrap_or_default()
     }
 
-    /// Ends the grant. Later calls do nothing, because the device may have reused the key for a
-    /// newer grant.
+    /// Revokes the grant. Later calls do nothing, because the RDMA device may have reused the key
+    /// for a newer grant.
     fn revoke(
         &mut self,
         is_sealing: bool,

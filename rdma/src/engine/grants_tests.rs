@@ -1,4 +1,5 @@
-//! Tests of the grant table in isolation, where interleavings can be controlled exactly.
+//! Tests of the grant table, which records the memory that a peer may access. The tests use no
+//! connection, so they control interleavings exactly.
 
 use super::*;
 use crate::WHILE_CONNECTED;
@@ -128,7 +129,8 @@ async fn seal_does_not_revoke_newer_grant_with_same_key() {
             .await
             .is_err()
     );
-    // Ending the WRITE frees the key. Reuse it before the `seal` future is polled again.
+    // Ending the WRITE frees the key. Create a new grant with the same key before the `seal` future
+    // is polled again.
     drop(incoming_write);
     let newer_grant = create_grant();
     drop(seal_future.await);
@@ -208,8 +210,8 @@ fn grants_are_capped_and_ranges_checked() {
 }
 
 proptest! {
-    /// An access succeeds only within the range and with the granted access right, and maps to the
-    /// correct bytes.
+    /// An access succeeds only if it lies within the granted range and has the granted access
+    /// right. A successful WRITE targets the correct bytes of the buffer.
     #[test]
     fn bounds_are_exact(start in 0usize..4096, length in 0usize..4096, offset in -4200i64..4200, bytes in 0u32..4200) {
         let end = (start + length).min(4096);

@@ -1,10 +1,10 @@
-//! Revokes a peer's memory access (its rkey) on the RDMA device. If the NIC enforces access, the
+//! Revokes a peer's memory access (its rkey) on the RDMA device. If the device enforces access, the
 //! rkey must be invalidated before the memory is reused.
 //!
 //! Invalidation takes time, so revocation is asynchronous: a callback runs when the device confirms
 //! it.
 //!
-//! Invariant: several callers may revoke the same key. Each caller's callback is called exactly
+//! Invariant: if several callers revoke the same rkey, each caller's callback is called exactly
 //! once, after the rkey is invalidated.
 
 use parking_lot::Mutex;
@@ -13,11 +13,11 @@ use std::sync::Arc;
 /// Called once the rkey has been invalidated.
 pub(crate) type RevocationCallback = Box<dyn FnOnce() + Send>;
 
-/// A peer's right to access memory, as enforced by the RDMA device. Dropping it without calling
-/// `revoke` also revokes the right, and blocks until that is done.
+/// A peer's right to access memory, as enforced by the RDMA device. Dropping a permission without
+/// calling `revoke` also revokes it, and blocks until the rkey is invalid.
 pub(crate) trait Permission: Send {
-    /// Revokes the right, and calls `on_revoked` once the rkey has been invalidated, which may be
-    /// before this returns.
+    /// Revokes the permission, and calls `on_revoked` once the rkey has been invalidated. The
+    /// callback may run before this method returns.
     fn revoke(self: Box<Self>, on_revoked: RevocationCallback);
 }
 
@@ -36,7 +36,7 @@ impl RevocationHandle {
         Self(Arc::new(Mutex::new(State::Active(permission))))
     }
 
-    /// Revokes the key on the device, and calls `on_revoked` once the key is invalid.
+    /// Revokes the rkey on the device, and calls `on_revoked` once the rkey is invalid.
     pub(super) fn revoke(&self, on_revoked: RevocationCallback) {
         let mut state = self.0.lock();
         match std::mem::replace(&mut *state, State::Revoked) {
@@ -68,8 +68,8 @@ impl RevocationHandle {
         Self(self.0.clone())
     }
 
-    /// Whether revocation has not started yet. Does not wait for the lock, and returns false if
-    /// another thread holds it.
+    /// Whether the permission is still in force, with no revocation started. Does not wait for the
+    /// lock, and returns false if another thread holds it.
     #[cfg(feature = "verbs")]
     pub(super) fn is_active(&self) -> bool {
         self.0

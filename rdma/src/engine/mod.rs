@@ -1,6 +1,7 @@
-//! The provider-independent part of a connection: grants, queue pair state, ordering,
-//! receiver-not-ready errors, and flushing operations after an error. For `shm` and `tcp`, which
-//! have no RDMA device, this emulates the NIC.
+//! The engine: the part of a connection that is the same for all providers (transports). It handles
+//! memory access grants, queue pair state, ordering, receiver-not-ready errors, and flushing
+//! operations after an error. For `shm` and `tcp`, which have no RDMA device, the engine emulates
+//! the NIC.
 //!
 //! The engine checks each operation at the responder (the end whose memory is accessed), so a
 //! revocation or connection failure there takes effect immediately. The providers transfer the
@@ -28,9 +29,10 @@ pub(crate) struct QueuePair {
     pub(crate) id: u64,
     pub(crate) pool: Pool,
     pub(crate) tunables: Tunables,
-    /// Set during connection setup, which may finish after the queue pair is created.
+    /// Application data that the peer sent when it connected or accepted. Set during connection
+    /// setup, which may finish after the queue pair is created.
     pub(crate) peer_private_data: OnceLock<Vec<u8>>,
-    /// The connection's encryption state. Set once the ends have agreed whether to encrypt.
+    /// Set once the two ends have agreed whether to encrypt.
     pub(crate) encryption_state: OnceLock<ConnectionEncryption>,
     pub(crate) grants: Arc<GrantTable>,
     pub(crate) receive_queue: ReceiveQueue,

@@ -1,8 +1,8 @@
-//! The bounded, ordered queue of messages and immediate values that wait for `recv`. If the queue
-//! stays full, the sender's operation fails with receiver-not-ready.
+//! The bounded, ordered queue of messages and immediate values that the application has not yet
+//! received. If the queue stays full, the sender's operation fails with a receiver-not-ready error.
 //!
 //! Invariant: `receive` returns all entries that arrived before the connection failed, and only
-//! then the error.
+//! then the connection's error.
 
 use crate::config::{RECEIVE_QUEUE_ENTRIES_MAX, Tunables};
 use crate::{ConnectionError, OperationError};
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 pub enum Received {
     /// A SEND.
     Message(Bytes),
-    /// A WRITE with immediate data, whose bytes are already in place.
+    /// A WRITE with immediate data. The written bytes are already in local memory.
     Immediate {
         /// The immediate data.
         value: u32,
@@ -62,8 +62,8 @@ impl ReceiveQueue {
     }
 
     /// Waits until there is space for one entry, or fails once the receiver-not-ready retries are
-    /// used up. The space stays free until the caller's `push`, because the engine is the only
-    /// producer and handles one operation at a time.
+    /// used up. The space stays free until the caller's `push`, because the queue has a single
+    /// producer, which handles one operation at a time.
     pub(crate) async fn wait_for_space(&self, tunables: &Tunables) -> Result<(), OperationError> {
         for _ in 0..=tunables.receiver_not_ready_retries {
             {

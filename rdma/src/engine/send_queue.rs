@@ -1,8 +1,8 @@
 //! The bounded, ordered queue of posted operations that the peer has not completed. Each entry owns
-//! its memory.
+//! the memory that its operation uses.
 //!
-//! Invariant: an entry is removed only by its completion or by `fail`, never because a caller
-//! stopped waiting.
+//! Invariant: an entry is removed only when its operation completes or `fail` is called, never
+//! because a caller stopped waiting.
 
 use crate::config::SEND_QUEUE_OPERATIONS_MAX;
 use crate::memory::{Buffer, Frozen};
@@ -33,8 +33,8 @@ pub(crate) enum Operation {
 /// The channel on which an operation's result is delivered.
 #[derive(Debug)]
 pub(crate) enum Completer {
-    /// The operation has no completion of its own: the next operation in the chain reports the
-    /// result.
+    /// The operation has no completion of its own. It was posted together with a later operation,
+    /// which reports the result for both.
     Unsignaled,
     Unit(oneshot::Sender<Result<(), OperationError>>),
     Buffer(oneshot::Sender<Result<Buffer, OperationError>>),
@@ -45,8 +45,8 @@ pub(crate) struct PendingOperation {
     pub(crate) sequence: u64,
     pub(crate) operation: Operation,
     pub(crate) completer: Completer,
-    /// `shm` only: the ring position just past this operation's descriptor. `None` until the
-    /// descriptor has been written to the ring.
+    /// `shm` only: the position just past this operation's descriptor in the shared-memory ring
+    /// that carries operations to the peer. `None` until the descriptor has been written.
     pub(crate) ring_end: Option<u64>,
 }
 
@@ -89,8 +89,8 @@ pub(crate) struct SendState {
     /// Sequence number of the newest posted operation; the first is 1.
     pub(crate) last_sequence: u64,
     pub(crate) is_failed: bool,
-    /// The operation that was at the head of the queue at the last call of `oldest_operation_age`:
-    /// its sequence number, and when it was first seen at the head.
+    /// Sequence number of the operation that `oldest_operation_age` last saw at the head of the
+    /// queue, and the time when it first saw that operation there.
     head_first_seen: Option<(u64, Instant)>,
 }
 
@@ -148,8 +148,8 @@ impl SendQueue {
         self.state.lock()
     }
 
-    /// Frees queue entries. The caller must free one for each operation that it removes from
-    /// `pending`.
+    /// Makes queue entries available for new operations. The caller must release one entry for each
+    /// operation that it removes from `pending`.
     pub(crate) fn release(&self, operation_count: usize) {
         if operation_count > 0 {
             self.free_entries.add_permits(operation_count);
@@ -182,7 +182,7 @@ impl SendQueue {
     }
 
     /// Completes all operations up to and including `sequence`. These may include READs, because
-    /// the device has already written their data to the buffers.
+    /// the RDMA device has already written their data to the buffers.
     #[cfg(feature = "verbs")]
     pub(crate) fn complete_through_including_reads(&self, sequence: u64) {
         let completed_operations = {
@@ -202,8 +202,8 @@ impl SendQueue {
     }
 
     /// Fails the oldest operation with `oldest_operation_error`, and all later ones with `Flushed`.
-    /// If the oldest operation is unsignaled, the error goes to the operation that reports its
-    /// result. Returns all operations with their memory.
+    /// If the oldest operation is unsignaled, the next signaled operation reports that error
+    /// instead. Returns all operations with their memory.
     pub(crate) fn fail(&self, oldest_operation_error: OperationError) -> Vec<Operation> {
         let pending_operations = {
             let mut state = self.state.lock();
@@ -246,7 +246,7 @@ pub(crate) struct SendQueueReservation<'a> {
 }
 
 impl SendQueueReservation<'_> {
-    /// Transfers the reservation to the posted operations.
+    /// Keeps the entries reserved after drop. Each is released when its posted operation completes.
     pub(crate) fn commit(mut self) {
         self.operation_count = 0;
     }
@@ -259,8 +259,9 @@ impl Drop for SendQueueReservation<'_> {
 }
 
 impl SendState {
-    /// Appends an operation, for which the caller must have reserved an entry. The provider must
-    /// send operations to the peer in the order in which they were appended.
+    /// Appends an operation and returns its sequence number. The caller must have reserved a queue
+    /// entry. The transport must send operations to the peer in the order in which they were
+    /// appended.
     pub(crate) fn push(
         &mut self,
         operation: Operation,

@@ -1,4 +1,5 @@
-//! Stubs for builds without the `verbs` feature: the same types, but uninhabited.
+//! Stubs of the types for foreign peers (RDMA clients outside the cluster), for builds without the
+//! `verbs` feature. The types are uninhabited, so their methods can never be called.
 
 use super::{
     DynamicTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,

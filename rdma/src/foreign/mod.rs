@@ -1,29 +1,29 @@
-//! Manually connected queue pairs, for clients that do not speak the fabric protocol. Queue pair
-//! numbers, GIDs and packet sequence numbers are exchanged out of band (in HTTP headers, for S3
-//! over RDMA), without connection management or the fabric's handshake.
+//! Manually connected queue pairs, for *foreign* peers: clients that do not speak the cluster's own
+//! RDMA protocol (the fabric protocol). Queue pair numbers, GIDs and packet sequence numbers are
+//! exchanged out of band (in HTTP headers, for S3 over RDMA). Neither the RDMA connection manager
+//! nor the fabric's handshake is used.
 //!
-//! Such clients are called *foreign* peers. A foreign domain has its own RDMA protection domain and
-//! memory pool, so foreign peers share nothing with the cluster's connections. By default the peer
-//! gets no access to local memory: this end posts all READs and WRITEs, which access the peer's
-//! memory.
+//! A `ForeignDomain` has its own RDMA protection domain and memory pool, so foreign peers share
+//! nothing with the cluster's connections. By default the peer gets no access to local memory: this
+//! end posts all READs and WRITEs, which access the peer's memory.
 //!
-//! Local memory can be exposed to a single peer
-//! ([`ForeignPair::expose_for_write`](crate::ForeignPair::expose_for_write),
-//! [`ForeignPair::expose_for_read`](crate::ForeignPair::expose_for_read)) for exactly as long as
-//! the returned value lives. A queue pair that exposes memory has its own protection domain, so its
-//! keys are useless to other peers.
+//! [`ForeignPair::expose_for_write`](crate::ForeignPair::expose_for_write) and
+//! [`ForeignPair::expose_for_read`](crate::ForeignPair::expose_for_read) expose local memory to a
+//! single peer, for exactly as long as the returned value lives. A queue pair that exposes memory
+//! has its own protection domain, so its rkeys are useless to other peers.
 //!
-//! A peer with a dynamically connected (DC) target can be reached without exchanging queue pair
-//! parameters ([`ForeignDomain::connect_dc_target`](crate::ForeignDomain::connect_dc_target)), on
-//! devices that support DC.
+//! On devices that support the dynamically connected (DC) transport,
+//! [`ForeignDomain::connect_dc_target`](crate::ForeignDomain::connect_dc_target) reaches a peer's
+//! DC target without exchanging queue pair parameters.
 //!
 //! Deliberately not provided: peer authentication (left to the out-of-band exchange), flow control,
 //! messages and retries.
 //!
 //! Invariant: an operation owns its memory until the device can no longer access that memory.
-//! Dropping a future stops waiting, but does not cancel the transfer. There is one exception:
-//! dropping the future of `post_write` before posting has finished closes the queue pair, because
-//! the WRITE's completion could no longer be detected.
+//!
+//! Dropping a future stops the wait, but does not cancel the transfer. The exception is the future
+//! of `post_write`. Dropping it before posting has finished closes the queue pair, because the
+//! WRITE's completion could no longer be detected.
 //!
 //! Every build has these types. Without the `verbs` feature,
 //! [`ForeignDomain::open`](crate::ForeignDomain::open) fails.
@@ -65,8 +65,8 @@ pub struct QueuePairAddress {
     pub lid: u16,
 }
 
-/// A peer's dynamically connected (DC) target, which a device with DC support can reach without a
-/// connection.
+/// A peer's dynamically connected (DC) target. A device with DC support can reach it without
+/// setting up a connection first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DynamicTarget {
     /// The DC target number: 24 bits.

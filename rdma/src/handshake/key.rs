@@ -1,5 +1,5 @@
-//! The secret shared by a cluster's processes. It is never sent; `handshake` proves that both ends
-//! have it.
+//! The secret shared by a cluster's processes. It is never sent: each end proves in the connection
+//! handshake that it has the key.
 
 use std::fmt;
 use std::hint::black_box;

@@ -1,6 +1,5 @@
 //! Limits the number of connections that have not authenticated yet. At the limit, the least
-//! recently active one is evicted, so that peers that connect and send nothing cannot lock others
-//! out.
+//! recently active connection is evicted. Silent peers therefore cannot lock others out.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -23,7 +22,7 @@ struct State {
     peers: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// Counts one peer against the limit on unauthenticated peers, until it is dropped or the peer is
+/// A guard that counts one peer against the limit, until the guard is dropped or the peer is
 /// evicted.
 pub struct UnauthenticatedPeer {
     registry: Arc<UnauthenticatedPeers>,
@@ -121,7 +120,8 @@ mod tests {
         let third = peers.admit();
         assert_eq!(first.unless_evicted(pending::<()>()).await, None);
         assert_eq!(second.unless_evicted(ready(2)).await, Some(2));
-        // Dropping the guard, as happens after authentication, makes room for another peer.
+        // A server drops the guard once the peer has authenticated. That frees capacity for another
+        // peer.
         drop(third);
         let fourth = peers.admit();
         assert!(is_still_admitted(&second).await && is_still_admitted(&fourth).await);

@@ -1,10 +1,10 @@
-//! A pool's page allocator. It tracks *runs* (ranges of consecutive free pages), and merges
-//! adjacent ones. It allocates from the smallest run that fits. Among runs of equal size, it picks
-//! the one with the lowest address. Every operation is O(log n).
+//! The page allocator of a registered memory pool. It tracks *runs* (ranges of consecutive free
+//! pages), and merges adjacent ones. It allocates from the smallest run that fits. Among runs of
+//! equal size, it picks the one with the lowest address. Every operation is O(log n).
 //!
-//! This best-fit policy tends to reuse pages that were used before, so the high addresses of a
-//! lightly used pool are never touched and take no physical memory. The allocator itself only
-//! tracks page numbers, and never accesses the memory.
+//! This best-fit policy tends to reuse pages. The high addresses of a lightly used pool are
+//! therefore never touched, and take no physical memory. The allocator itself only tracks page
+//! numbers, and never accesses the memory.
 //!
 //! Invariant: `runs_by_page` and `runs_by_size` hold the same runs, which are non-empty, disjoint
 //! and never adjacent.

@@ -1,5 +1,6 @@
-//! Buffers in a pool or in externally owned memory. A `Buffer` is writable and has one owner. A
-//! `Frozen` is a read-only view of a buffer, and can be shared.
+//! Buffers in a registered memory pool, or in *adopted* memory: externally owned memory that
+//! transfers use in place. A `Buffer` is writable and has one owner. A `Frozen` is a read-only view
+//! of a buffer, and can be shared.
 #![allow(unsafe_code)] // Only this module creates slices over registered memory.
 
 use super::host::AdoptedMemory;
@@ -17,15 +18,15 @@ pub struct Buffer {
     bytes: usize,
 }
 
-/// An opaque guard that is dropped once no buffer, grant or operation uses the memory that it was
-/// attached to.
+/// An opaque guard that a caller attaches to memory. It is dropped once no buffer, operation or
+/// grant (a peer's permission to access the memory) uses that memory.
 pub(crate) type Keepalive = Arc<dyn Send + Sync>;
 
 /// The owner of a buffer's memory.
 enum Backing {
     Pool(Pages),
-    /// Externally owned memory that the caller has made available to the domain for transfers. If
-    /// `is_writable` is false, the buffer may leave this module only inside a `Frozen`.
+    /// Externally owned memory. If `is_writable` is false, the buffer may leave this module only
+    /// inside a `Frozen`.
     Adopted {
         memory: Arc<AdoptedMemory>,
         start: usize,
@@ -69,8 +70,8 @@ impl Buffer {
         }
     }
 
-    /// Creates a buffer for `range` of `whole`, or returns `None` if that is out of bounds. The
-    /// caller must ensure that nothing else accesses these bytes while the part exists.
+    /// Creates a buffer for `range` of `whole`, or returns `None` if the range is out of bounds.
+    /// The caller must ensure that nothing else accesses these bytes while the new buffer exists.
     pub(super) fn from_part(whole: Arc<Buffer>, range: Range<usize>) -> Option<Self> {
         (range.end <= whole.bytes).then(|| Self {
             backing: Backing::Part {
@@ -121,13 +122,14 @@ impl Buffer {
         self.adopted_memory().is_some()
     }
 
-    /// Returns whether the buffer was taken from a [`super::BufferParts`].
+    /// Returns whether the buffer is one part of a larger buffer, divided by
+    /// [`super::BufferParts`].
     pub(crate) fn is_part(&self) -> bool {
         matches!(self.backing, Backing::Part { .. })
     }
 
-    /// Returns the pool of the domain that this buffer belongs to, even if the buffer's memory is
-    /// externally owned.
+    /// Returns the pool that this buffer came from. For externally owned memory, returns the pool
+    /// that adopted the memory.
     pub(super) fn pool(&self) -> &Arc<PagePool> {
         match &self.backing {
             Backing::Pool(pages) => pages.pool(),
@@ -164,7 +166,8 @@ impl Buffer {
             Backing::Pool(pages) => unsafe {
                 pages.pool().mapping.base().as_ptr().add(pages.offset())
             },
-            // SAFETY: the range lies inside the owner's memory.
+            // SAFETY: the constructor's caller guarantees that the buffer lies inside the adopted
+            // memory.
             Backing::Adopted { memory, start, .. } => unsafe {
                 memory.start().as_ptr().add(*start)
             },
@@ -178,10 +181,11 @@ impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the memory is initialised, because a new memfd is zeroed and an external owner
-        // guarantees initialisation. It stays mapped while `self.backing` lives, and belongs only
-        // to this buffer. Nothing can modify it while the slice exists: `&self` excludes `&mut
-        // self`, and `shm` peers map the pool read-only.
+        // SAFETY: the memory is initialised: the pool is a memfd, which starts zeroed, and the
+        // owner of adopted memory guarantees initialisation. The memory stays mapped while
+        // `self.backing` lives, and belongs only to this buffer. Nothing can modify it while the
+        // slice exists, because `&self` excludes `&mut self`, and shared-memory peers map the pool
+        // read-only.
         unsafe { std::slice::from_raw_parts(self.base_ptr(), self.bytes) }
     }
 }

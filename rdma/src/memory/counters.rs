@@ -1,4 +1,5 @@
-//! Counters for a domain's use of externally owned memory.
+//! Counters for *adopted* memory: externally owned memory that the connections of an RDMA `Domain`
+//! use in place.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,7 +11,8 @@ pub struct HostCounters {
     /// Number of memory registrations with RDMA devices since the domain was opened.
     pub registrations: u64,
     /// Number of zero-copy transfers, in which an RDMA device accesses externally owned memory in
-    /// place. Each `verbs` grant or WRITE of such memory counts as one.
+    /// place. On a `verbs` connection, each WRITE from such memory counts as one, and so does each
+    /// grant of access to it.
     pub device_transfers: u64,
     /// Total bytes of the zero-copy transfers.
     pub device_bytes: u64,

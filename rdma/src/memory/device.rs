@@ -2,11 +2,11 @@
 //! require an RDMA NIC, which accesses the memory through a DMA-BUF (the kernel's mechanism for
 //! sharing memory between drivers).
 //!
-//! The CPU never accesses device memory, so that memory cannot back a `Buffer`. It can only be
-//! granted to a peer ([`crate::Connection::grant_device_read`]).
+//! The CPU never accesses device memory, so that memory cannot back a `Buffer`. Its only use is in
+//! a *grant*, which permits a peer to access it ([`crate::Connection::grant_device_read`]).
 //!
-//! Invariant: as in [`super::host`], the memory's owner is dropped only after the last grant and
-//! registration have been dropped.
+//! Invariant: the memory's owner is dropped only after the last grant and NIC registration have
+//! been dropped. Host memory ([`super::host`]) has the same invariant.
 
 use super::buffer::Keepalive;
 use super::host::{AdoptedMemory, DmaBuf};
@@ -27,7 +27,7 @@ pub struct DeviceMemory {
     pub dma_buf_fd: OwnedFd,
     /// Offset of the first byte in the DMA-BUF.
     pub offset: u64,
-    /// Keeps the memory allocated. Dropped once no RDMA device can access the memory.
+    /// Keeps the memory allocated. Dropped once no RDMA NIC can access the memory.
     pub owner: Box<dyn Any + Send + Sync>,
 }
 
@@ -40,8 +40,8 @@ pub struct DeviceRegion {
 }
 
 impl Pool {
-    /// Makes device memory usable by this domain's connections. The memory is registered with the
-    /// RDMA device on first use.
+    /// Makes device memory usable by the connections that share this pool. The memory is registered
+    /// with the RDMA NIC on first use.
     pub fn adopt_device(&self, memory: DeviceMemory) -> DeviceRegion {
         let DeviceMemory {
             address,
@@ -82,9 +82,9 @@ impl DeviceRegion {
         self.memory.is_writable()
     }
 
-    /// Returns another handle to the same memory, which also holds `keepalive`. `keepalive` is
-    /// dropped once the new handle, its clones and their grants are gone, regardless of grants made
-    /// through other handles.
+    /// Returns another handle to the same memory, with the guard `keepalive` attached. The guard is
+    /// dropped once the new handle, its clones and their grants are gone. Grants made through other
+    /// handles do not delay that.
     pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             memory: self.memory.clone(),

@@ -1,5 +1,6 @@
-//! An *export* is immutable memory, separate from the pool, that peers can read directly. `shm`
-//! peers map it, and other peers access it through read grants.
+//! An *export* is immutable memory that peers can read directly, outside the registered memory
+//! pool. Shared-memory (`shm`) peers map it. Other peers are granted access to it, and use RDMA
+//! READs.
 //!
 //! Invariant: each export is a memfd of its own, which is filled once and never reused. A peer that
 //! keeps its mapping therefore never sees any other data.
@@ -75,7 +76,7 @@ impl DerefMut for ExportBuffer {
 }
 
 impl Export {
-    /// Returns the whole export, including its padding.
+    /// Returns the whole export, including the padding up to the page boundary.
     pub fn data(&self) -> &Frozen {
         &self.data
     }

@@ -32,11 +32,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// Base address of adopted memory in the address space that peers see. It lies beyond any pool, and
-/// is not a real address. All adopted regions use this base; a grant's key identifies the region.
+/// is not a real address. All adopted regions share this base, because the rkey of a grant
+/// identifies the region.
 const ADOPTED_MEMORY_BASE: usize = 1 << 45;
-/// RDMA devices require an I/O address to have the same offset within its page as the real address.
-/// To meet this requirement for huge pages too, the address that peers see equals the real address
-/// modulo this size.
+/// The address that peers see equals the real address modulo this size. RDMA devices require both
+/// addresses to have the same offset within a page, and the page may be a huge page.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// The owner of a range of memory outside the pool. A domain may use that memory until the owner is
@@ -61,13 +61,13 @@ pub unsafe trait HostMemory: Send + Sync + 'static {
 #[cfg(feature = "verbs")]
 #[derive(Default)]
 pub(crate) struct DeviceRegistrations {
-    /// Provider-specific registrations. Dropping one deregisters it.
+    /// One type-erased registration per entry. Dropping an entry deregisters the memory.
     pub(crate) entries: Vec<Arc<dyn Any + Send + Sync>>,
     /// When a registration last failed.
     pub(crate) last_failure_at: Option<Instant>,
 }
 
-/// The DMA-BUF through which RDMA devices access device memory.
+/// The DMA-BUF through which RDMA devices access device memory, such as a GPU's.
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 pub(crate) struct DmaBuf {
     pub(crate) file: OwnedFd,
@@ -82,7 +82,8 @@ pub(crate) struct AdoptedMemory {
     pub(crate) registrations: Mutex<DeviceRegistrations>,
     /// The domain's pool.
     pub(super) pool: Arc<PagePool>,
-    /// For device memory, this is a device address and is never dereferenced.
+    /// Address of the first byte. For GPU or other device memory, this is an address on that
+    /// device, and is never dereferenced.
     start: NonNull<u8>,
     bytes: usize,
     is_writable: bool,
@@ -104,7 +105,8 @@ impl AdoptedMemory {
         Self::from_parts(pool, parts, None, Box::new(memory))
     }
 
-    /// Adopts device memory, which can only be used for grants.
+    /// Adopts GPU or other device memory. It cannot back a buffer, and can only be granted to
+    /// peers.
     pub(super) fn for_device_memory(
         pool: Arc<PagePool>,
         (address, bytes, is_writable): (u64, usize, bool),

@@ -1,8 +1,8 @@
 //! A memfd that is mapped writable once and then sealed, so that it cannot be shrunk, grown or
 //! mapped writable again.
 //!
-//! Peers of the `shm` provider map the same file. The seals prevent peers from truncating the file
-//! or writing to it.
+//! Peers on the shared-memory (`shm`) transport map the same memfd. The seals prevent them from
+//! truncating it or writing to it.
 #![allow(unsafe_code)] // All registered memory comes from the mmap calls here.
 
 #[cfg(feature = "verbs")]
@@ -57,8 +57,8 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Like `create_with_transparent_huge_pages`, but places each partition on its NUMA node if
-    /// possible.
+    /// Like `create_with_transparent_huge_pages`, but places each of `partitions` (page ranges of
+    /// the mapping) on its NUMA node if possible.
     #[cfg(feature = "verbs")]
     pub(super) fn create_on_numa_nodes(
         name: &str,
@@ -72,9 +72,9 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Like `create_on_numa_nodes`, but uses reserved huge pages (hugetlb) if there are enough,
-    /// which speeds up address translation for devices and CPUs. Such memory is fully resident
-    /// immediately, and `shm` peers refuse to map it.
+    /// Like `create_on_numa_nodes`, but uses reserved huge pages (hugetlb) if there are enough.
+    /// They speed up address translation for RDMA devices and CPUs. A hugetlb mapping is fully
+    /// resident from the start, and `shm` peers do not accept it.
     #[cfg(feature = "verbs")]
     pub(super) fn create_for_devices(
         name: &str,
@@ -110,9 +110,9 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Faults in all pages now, so that a shortage of huge pages is reported as an error. Without
-    /// this step, the first access to a page would raise SIGBUS in a cgroup that allows no huge
-    /// pages. `fallocate` is not used, because it would ignore the preferred NUMA node.
+    /// Faults in all pages now, so that a shortage of huge pages is reported as an error.
+    /// Otherwise, in a cgroup that allows no huge pages, the first access would raise SIGBUS.
+    /// `fallocate` is not used, because it would ignore the preferred NUMA node.
     #[cfg(feature = "verbs")]
     fn populate(&self) -> io::Result<()> {
         // SAFETY: the range is this mapping, and the advice changes no contents.
@@ -221,7 +221,6 @@ impl Mapping {
         }
     }
 
-    /// Returns the address of the first byte.
     pub(crate) fn base(&self) -> NonNull<u8> {
         self.base
     }
@@ -230,7 +229,7 @@ impl Mapping {
         self.bytes
     }
 
-    /// Returns the file descriptor, to pass to a peer.
+    /// Returns the memfd, which is passed to `shm` peers.
     pub(crate) fn file(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }

@@ -2,8 +2,9 @@
 //! owned memory ([`host`]) uses the same types.
 //!
 //! A [`Buffer`] is exclusively owned and writable, and a [`Frozen`] is shared and immutable. The
-//! memory returns to its [`Pool`] when the last owner drops it. Operations and grants count as
-//! owners. This module knows nothing about peers.
+//! memory returns to its [`Pool`] when the last owner drops it. Posted operations count as owners,
+//! and so do grants (a peer's permissions to access the memory). This module knows nothing about
+//! peers.
 //!
 //! Invariant: at any time, each byte of the mapping belongs to at most one `Buffer`, or to the
 //! `Frozen`s made from it.

@@ -1,10 +1,8 @@
-//! Page allocation for a pool, with a FIFO queue of waiting requests. An allocation is called a
-//! *lease*. It has no time limit, and lasts until it is dropped.
+//! Page allocation for a registered memory pool, with a FIFO queue of waiting requests. An
+//! allocation is called a *lease*. It has no time limit, and lasts until it is dropped.
 //!
-//! The queue is deliberately fair: a waiting request for many pages is served before later, smaller
-//! requests, so that the large request cannot starve.
-//!
-//! Invariant: while a request is waiting, no later request gets memory.
+//! Invariant: while a request is waiting, no later request gets memory, even a smaller one that
+//! would fit. A large request therefore cannot starve.
 
 use super::PAGE_BYTES;
 use super::allocator::Allocator;
@@ -51,7 +49,7 @@ pub(super) struct PagePool {
     /// Whether `state.waiters` is non-empty; readable without the lock.
     has_waiters: AtomicBool,
     reclaim_callback: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    /// Counters for externally owned memory.
+    /// Counters for the externally owned memory that is used alongside this pool.
     pub(super) host_counters: AdoptedMemoryCounters,
 }
 
@@ -65,7 +63,7 @@ struct Waiter {
     sender: oneshot::Sender<Pages>,
 }
 
-/// A run of pages with a single owner, returned to the pool on drop.
+/// A range of consecutive pages with a single owner, returned to the pool on drop.
 pub(super) struct Pages {
     pool: Arc<PagePool>,
     first_page: u32,
@@ -77,7 +75,7 @@ impl Pages {
         &self.pool
     }
 
-    /// Returns the run's byte offset in the pool.
+    /// Returns the byte offset of the first page in the pool.
     pub(super) fn offset(&self) -> usize {
         self.first_page as usize * PAGE_BYTES
     }
@@ -101,8 +99,8 @@ impl Drop for Pages {
 }
 
 impl PagePool {
-    /// Creates a pool of at least `bytes`, partitioned over `numa_nodes`. `create_mapping` maps the
-    /// memory.
+    /// Creates a pool of at least `bytes` bytes, with one partition of its pages for each of
+    /// `numa_nodes`. `create_mapping` maps the memory.
     pub(super) fn create(
         bytes: usize,
         numa_nodes: &[usize],
@@ -213,8 +211,8 @@ impl PagePool {
         };
         self.reclaim();
         match guard.receiver.as_mut() {
-            // The receive cannot fail: the sender stays in the pool's queue until it sends, and
-            // `self` keeps the pool alive.
+            // Awaiting `receiver` cannot fail: the sender stays in the pool's queue until it sends,
+            // and `self` keeps the pool alive.
             Some(receiver) => receiver.await.map_err(|_| LeaseError::Overloaded),
             None => Err(LeaseError::Overloaded),
         }
@@ -233,7 +231,7 @@ impl PagePool {
     /// Sets the callback that runs when the pool is short of memory. The callback may release the
     /// buffers of completed operations. It can be set only once.
     pub(super) fn set_reclaim_callback(&self, callback: impl Fn() + Send + Sync + 'static) {
-        // `set` cannot fail: only the pool's one domain calls this method, and only once.
+        // `set` cannot fail: only the `Domain` that owns the pool calls this method, and only once.
         let _ = self.reclaim_callback.set(Box::new(callback));
     }
 
@@ -294,7 +292,7 @@ fn send_pages_to_waiters(served_waiters: Vec<(oneshot::Sender<Pages>, Pages)>) {
     }
 }
 
-/// A waiter's position in the queue. Dropping the guard may unblock the waiters behind it.
+/// Cancels a waiting request when dropped, and then serves the requests that it was blocking.
 struct WaiterGuard<'a> {
     pool: &'a Arc<PagePool>,
     receiver: Option<oneshot::Receiver<Pages>>,

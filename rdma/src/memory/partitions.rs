@@ -1,7 +1,8 @@
-//! NUMA partitions of a pool: an equal share on each NUMA node that has an RDMA device.
+//! NUMA partitions of a registered memory pool: an equal share of its pages on each NUMA node that
+//! has an RDMA device.
 //!
-//! The pool remains a single mapping, with one registration per device. With a single NUMA node
-//! there is one partition, and allocation ignores partitions.
+//! The pool remains a single mapping, with one memory registration per RDMA device. With a single
+//! NUMA node there is one partition, and allocation ignores partitions.
 
 #[cfg(feature = "verbs")]
 use super::PAGE_BYTES;
@@ -18,7 +19,6 @@ pub(super) struct NumaPartition {
 }
 
 impl NumaPartition {
-    /// Returns the partition's byte range in the pool.
     #[cfg(feature = "verbs")]
     pub(super) fn bytes(&self) -> Range<usize> {
         self.pages.start as usize * PAGE_BYTES..self.pages.end as usize * PAGE_BYTES

@@ -1,20 +1,21 @@
-//! Divides a buffer into disjoint parts, so that each can be granted to a different peer.
+//! Divides a buffer into disjoint parts, so that a different peer can be granted access to each
+//! part.
 
 use super::buffer::Buffer;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A buffer whose ranges are handed out as buffers of their own. Each part keeps the whole
-/// buffer's memory alive.
+/// A buffer whose ranges are handed out as buffers of their own. Each part keeps the whole buffer's
+/// memory alive.
 ///
-/// [`super::HostCounters`] does not count grants of parts. They replace a grant of the whole
-/// buffer, which has already been counted.
+/// Granting a peer access to a part does not count as a transfer in [`super::HostCounters`]. Such
+/// grants replace an earlier grant of the whole buffer, which has already been counted.
 pub struct BufferParts {
     /// Keeps the memory alive. Its bytes are never accessed through this field, because the parts
     /// own them.
     whole_buffer: Arc<Buffer>,
-    /// Start and end of each part that was handed out.
+    /// Maps the start offset of each part that was handed out to its end offset.
     taken_ranges: BTreeMap<usize, usize>,
 }
 
@@ -38,8 +39,8 @@ impl BufferParts {
         Some(part)
     }
 
-    /// Returns the whole buffer, or `None` if a part is still in use. In that case, the memory is
-    /// released with the last part.
+    /// Returns the whole buffer. Returns `None` if a part is still in use; the memory is then
+    /// released when the last part is dropped.
     pub fn join(self) -> Option<Buffer> {
         Arc::into_inner(self.whole_buffer)
     }

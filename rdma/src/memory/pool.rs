@@ -1,5 +1,5 @@
-//! A region of registered memory, from which buffers are allocated (*leased*) in FIFO order
-//! ([`super::pages`]).
+//! A region of RDMA-registered memory, from which buffers are allocated (*leased*). Requests that
+//! must wait are served in FIFO order ([`super::pages`]).
 
 use super::PAGE_BYTES;
 use super::buffer::{Buffer, Frozen};
@@ -11,7 +11,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A large registered region, leased as buffers aligned to 4 KiB. Clones share it.
+/// A large region of registered memory that hands out buffers aligned to 4 KiB. Clones share the
+/// memory.
 #[derive(Clone)]
 pub struct Pool {
     page_pool: Arc<PagePool>,
@@ -37,8 +38,8 @@ impl Pool {
         })
     }
 
-    /// Like `create_on_numa_nodes`, but uses reserved huge pages if there are enough. `shm` peers
-    /// cannot map such a pool.
+    /// Like `create_on_numa_nodes`, but uses reserved huge pages (hugetlb) if there are enough.
+    /// Shared-memory (`shm`) peers cannot map such a pool.
     #[cfg(feature = "verbs")]
     pub(crate) fn create_for_devices(
         name: &str,
@@ -71,7 +72,8 @@ impl Pool {
         }
     }
 
-    /// Allocates a buffer of `bytes` bytes if there is space and no other request is waiting.
+    /// Leases a buffer of `bytes` bytes without waiting. Returns `None` if there is no space, or if
+    /// another request is waiting.
     pub fn try_lease(&self, bytes: usize) -> Option<Buffer> {
         let page_count = self.page_count_for(bytes)?;
         Some(Buffer::from_pool(
@@ -108,7 +110,6 @@ impl Pool {
         start..start + self.capacity_bytes()
     }
 
-    /// Returns the pool's total size.
     pub fn capacity_bytes(&self) -> usize {
         self.page_pool.mapping.bytes()
     }

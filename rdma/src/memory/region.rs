@@ -1,4 +1,5 @@
-//! Buffers in externally owned memory ([`super::host`]).
+//! Buffers in *adopted* memory: externally owned memory that the connections of an RDMA `Domain`
+//! use in place ([`super::host`]).
 #![allow(unsafe_code)] // `buffer` and `frozen` are unsafe: only callers can rule out aliasing.
 
 use super::buffer::{Buffer, Frozen, Keepalive};
@@ -19,8 +20,8 @@ pub struct HostRegion {
 }
 
 impl Pool {
-    /// Makes externally owned memory usable by this domain's connections. The memory is registered
-    /// with the RDMA device on first use.
+    /// Makes externally owned memory usable by the connections that share this pool. The memory is
+    /// registered with the RDMA device on first use.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
         HostRegion {
             memory: AdoptedMemory::new(self.shared().clone(), memory),
@@ -33,8 +34,8 @@ impl Pool {
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         let len = bytes.len();
         let region = self.adopt(RawBox(NonNull::from(Box::leak(bytes))));
-        // The range is not accessed elsewhere: this is the region's only buffer, and the box owned
-        // the memory exclusively.
+        // This buffer has exclusive access, as `from_adopted_memory` requires: it is the region's
+        // only buffer, and the box owned the memory exclusively.
         Buffer::from_adopted_memory(region.memory, 0, len, true, None)
     }
 
@@ -59,8 +60,8 @@ impl HostRegion {
         self.memory.start()
     }
 
-    /// Returns another handle to the same memory, which also holds `keepalive`. `keepalive` is
-    /// dropped once that handle and the buffers created from it are gone.
+    /// Returns another handle to the same memory, with the guard `keepalive` attached. The guard is
+    /// dropped once the new handle and the buffers created from it are gone.
     pub fn holding(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             memory: self.memory.clone(),
@@ -79,9 +80,10 @@ impl HostRegion {
     /// # Safety
     ///
     /// Nothing else may access these bytes until the buffer, and everything made from it, is
-    /// dropped. If something does access them (for example, application code that the caller cannot
-    /// control), the bytes have unspecified values. This crate's memory management never depends on
-    /// their values.
+    /// dropped.
+    ///
+    /// If application code outside the caller's control accesses them anyway, the bytes have
+    /// unspecified values. This crate's memory management never depends on those values.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
         let bytes = self
             .len_if_in_bounds(&range)

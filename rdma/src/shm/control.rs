@@ -1,20 +1,22 @@
-//! The control block through which one end of a connection publishes its state. Only the owning end
-//! writes the block, and the peer only reads it.
+//! The control block through which one end of a shared-memory connection publishes its state. Only
+//! the owning end writes the block, and the peer only reads it. The *reactor* is the task that
+//! serves the connection. A *descriptor* describes one posted operation.
 //!
-//! ```text
-//! 0    produced    total bytes of descriptors written to the ring
-//! 64   completed   number of the peer's operations executed, in order
-//! 128  status      0, or the error code of the rejected operation (the one after `completed`)
-//! 192  reads done  number of this end's READs whose data has been copied from the peer's pool
-//! 256  sleeping    odd while the reactor sleeps; incremented at each change
-//! 320  awaited     sequence number of the local operation whose completion must wake this end
-//! 384  closed      0; 1: in the error state; 2: also no longer accessing the peer's memory
-//! 4096 ring        RING_BYTES, indexed by position modulo RING_BYTES
-//! ```
+//! The block starts with these words (`ControlWord`), each in its own cache line:
 //!
-//! The first column is the byte offset, and each word has its own cache line. The *reactor* is the
-//! task that serves the connection. The ring has no consumer index: a ring entry is free once its
-//! operation has completed.
+//! - Offset 0, `Produced`: total bytes written to the ring.
+//! - Offset 64, `Completed`: number of the peer's operations that this end has executed, in order.
+//! - Offset 128, `Status`: 0, or the error with which this end rejected the peer's next operation.
+//! - Offset 192, `ReadsDone`: number of this end's READs whose data has been copied from the peer's
+//!   pool.
+//! - Offset 256, `Sleeping`: incremented whenever the reactor sleeps or wakes, and so odd while it
+//!   sleeps.
+//! - Offset 320, `Awaited`: sequence number of the local operation whose completion must wake this
+//!   end.
+//! - Offset 384, `Closed`: 0, `CLOSING` (1) or `PEER_ACCESS_STOPPED` (2).
+//!
+//! The ring of descriptors starts at offset 4096, and is indexed by position modulo `RING_BYTES`.
+//! It has no consumer index: a ring entry is free once its operation has completed.
 
 use super::peer::PeerMapping;
 use crate::memory::Mapping;
@@ -22,8 +24,8 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Size of the descriptor ring: enough for three maximum-size messages, or a full send queue of
-/// READs and WRITEs.
+/// Size of the ring, which holds the descriptors of posted operations. It fits three maximum-size
+/// messages, or a full send queue of READs and WRITEs.
 pub(super) const RING_BYTES: u64 = 64 << 10;
 /// Size of a control block.
 pub(super) const CONTROL_BYTES: usize = RING_OFFSET + RING_BYTES as usize;
@@ -74,8 +76,8 @@ impl LocalControlBlock {
         self.word(word).fetch_max(value, Ordering::AcqRel);
     }
 
-    /// Copies `bytes` into the ring at `position`. The caller must hold the ring's lock, and must
-    /// have checked that the peer has consumed the bytes that are overwritten.
+    /// Copies `bytes` into the ring at `position`. The caller must hold the `RingProducer` lock,
+    /// and must have checked that the peer has consumed the bytes that are overwritten.
     pub(super) fn write_ring(&self, position: u64, bytes: &[u8]) {
         let start = (position % RING_BYTES) as usize;
         let (head, tail) = bytes.split_at(bytes.len().min(RING_BYTES as usize - start));

@@ -1,4 +1,5 @@
-//! The eventfds that wake each end's reactor (the task that serves a connection).
+//! The eventfds with which the two ends of a shared-memory connection wake each other's reactor
+//! (the task that serves the connection).
 
 use super::control::{ControlWord, PeerControlBlock};
 use rustix::event::{EventfdFlags, eventfd};
@@ -22,9 +23,10 @@ impl WakeEvent {
         })
     }
 
-    /// Waits for a wake-up, which may be spurious. The eventfd's counter is never read, which saves
-    /// a system call per wake-up. Reading is unnecessary, because edge-triggered epoll reports
-    /// every write anyway, and the counter would take over 500 years to overflow.
+    /// Waits for a wake-up, which may be spurious.
+    ///
+    /// The eventfd's counter is never read, which saves a system call per wake-up. Edge-triggered
+    /// epoll reports every write anyway, and the counter would take over 500 years to overflow.
     pub(super) async fn wait(&self) {
         if let Ok(mut ready_guard) = self.event.readable().await {
             ready_guard.clear_ready();

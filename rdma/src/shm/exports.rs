@@ -1,6 +1,7 @@
-//! Passes an [`Export`] to the peer. The export's memfd is sent over the connection's Unix socket,
-//! together with a random 8-byte token. The sender then refers to the export by that token in a
-//! SEND. The file descriptor always arrives before that SEND.
+//! Passes an [`Export`] (an immutable shared-memory buffer) to the peer. The export's memfd is sent
+//! over the connection's Unix socket, together with a random 8-byte token. The sender then refers
+//! to the export by that token in a fabric message (SEND). The memfd always arrives before that
+//! message.
 
 use super::ShmLink;
 use super::peer::PeerMapping;
@@ -23,9 +24,9 @@ impl ShmLink {
         Ok(token)
     }
 
-    /// Reads one token from the socket without waiting, and stores its file descriptor if this end
-    /// accepts exports. Returns the number of bytes read, which is 0 if the peer has closed the
-    /// socket.
+    /// Reads one token and its memfd from the socket without waiting. Only the end that initiated
+    /// the connection stores them; the other end discards them. Returns the number of bytes read,
+    /// which is 0 if the peer has closed the socket.
     pub(super) fn receive_export(&self) -> io::Result<usize> {
         let mut token = [0; size_of::<u64>()];
         let mut cmsg_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

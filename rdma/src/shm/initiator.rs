@@ -1,6 +1,6 @@
-//! The posting side of `shm` operations: writes descriptors to this end's ring, and reads
-//! completions from the peer's control block. This code runs on whichever thread posts an operation
-//! or waits for one.
+//! The posting side of shared-memory (`shm`) operations. Writes a descriptor for each operation to
+//! this end's ring, and reads completions from the control block in which the peer publishes its
+//! state. This code runs on whichever thread posts an operation or waits for one.
 
 use super::ShmLink;
 use super::control::{ControlWord, RING_BYTES};
@@ -25,10 +25,11 @@ pub(super) struct RingProducer {
 }
 
 impl ShmLink {
-    /// Posts a chain of operations to the ring, and returns the last one's sequence number.
-    /// Operations that do not fit stay in the send queue (the *backlog*). If the ring or the pool
-    /// is out of space, also asks the peer to wake this end on completion, so that the space is
-    /// freed promptly.
+    /// Posts a list of operations to the ring, and returns the last one's sequence number.
+    /// Operations that do not fit stay in the send queue (the *backlog*).
+    ///
+    /// If the ring or the memory pool is out of space, also asks the peer to wake this end on
+    /// completion, so that the space is freed promptly.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -60,8 +61,8 @@ impl ShmLink {
             sequence
         };
         self.own_control.store_max(ControlWord::Awaited, sequence);
-        // The fence ensures that either the peer sees this request when it completes the operation,
-        // or the load below sees the completion.
+        // The memory fence ensures that no completion is missed. Either the peer sees this request
+        // when it completes the operation, or the load below sees the completion.
         fence(Ordering::SeqCst);
         if self.peer_control.load(ControlWord::Completed)
             > self.reaped_count.load(Ordering::Acquire)
@@ -72,8 +73,7 @@ impl ShmLink {
 
     /// Processes the operations that the peer has completed or rejected.
     pub(super) fn reap_completions(&self) {
-        // Load the error status first: once the peer has set it, the peer's completed count is
-        // final.
+        // Load the error code first: once the peer has set it, the peer's completed count is final.
         let status = self.peer_control.load(ControlWord::Status);
         let completed_count = self.peer_control.load(ControlWord::Completed);
         let (reap_result, should_wake_peer) = {

@@ -3,13 +3,16 @@
 //!
 //! Each end shares one **control block** ([`control`]) per connection. The block holds a ring of
 //! descriptors for the operations that this end has posted, and counters of the peer's operations
-//! that this end has executed. Each end also shares its **pool**, which is the same for all its
-//! connections.
+//! that this end has executed. Each end also shares its memory **pool**, which is the same for all
+//! its connections. At each end, a task called the **reactor** serves the connection.
 //!
 //! The peer maps the control block and the pool read-only, from sealed memfds, so neither end can
 //! modify or truncate memory that the other relies on. The file descriptors are passed over a Unix
 //! socket, after both ends have authenticated with the cluster key. The socket closes when the peer
 //! dies for any reason.
+//!
+//! The *initiator* posts an operation, and the *responder* executes it. A *grant* is the
+//! responder's permission to access a range of its memory.
 //!
 //! - WRITE: the responder checks the grant and copies from the initiator's pool. This takes one
 //!   copy. Because the responder does the copy, even a stalled initiator cannot touch the
@@ -20,8 +23,8 @@
 //! - SEND: the message travels in the ring.
 //!
 //! Limits: a peer can *read* the whole pool, not only granted ranges. Peers of one pool must trust
-//! each other with its contents, so an external client gets its own domain. A hostile peer can also
-//! make this end block when it writes to the eventfd that wakes the peer.
+//! each other with its contents, so an external client gets its own `Domain`, with a separate pool.
+//! A hostile peer can also make this end's write to the peer's eventfd block.
 //!
 //! Peer memory is never read twice: a descriptor is copied out, then validated, then used. A peer
 //! that changes its memory meanwhile harms only itself.
@@ -72,8 +75,8 @@ pub(crate) struct ShmLink {
     wake_event: WakeEvent,
     /// Wakes the peer's reactor.
     doorbell: Doorbell,
-    /// The Unix socket to the peer. It carries the file descriptors of exports, and closes when the
-    /// peer exits.
+    /// The Unix socket to the peer. It carries the memfds of exports (immutable buffers outside the
+    /// pool), and closes when the peer exits.
     socket: UnixStream,
     /// The tokens and memfds of received exports that have not been mapped yet. `None` at the end
     /// that accepted the connection, which discards any exports.
@@ -81,7 +84,7 @@ pub(crate) struct ShmLink {
     ring_producer: Mutex<RingProducer>,
     /// Number of this end's operations whose completions have been processed.
     reaped_count: AtomicU64,
-    /// Memory of failed operations that the peer may still be copying from.
+    /// Failed WRITEs, kept because the peer may still be copying from their buffers.
     quarantine: Mutex<Vec<Operation>>,
     failure_notify: Notify,
 }
@@ -140,8 +143,8 @@ impl ShmLink {
 }
 
 impl Drop for ShmLink {
-    /// The reactor normally frees the buffers in `quarantine`. If the runtime shut down before it
-    /// could, a live peer may still be copying from them, so they are leaked.
+    /// Leaks any quarantined buffers that a live peer may still be copying from. The reactor
+    /// normally frees them, so they remain only if the runtime shut down first.
     fn drop(&mut self) {
         let quarantined_operations = std::mem::take(self.quarantine.get_mut());
         if !quarantined_operations.is_empty()

@@ -1,5 +1,6 @@
-//! A read-only mapping of a peer's memory. The peer may write to its pool at any time, so the pool
-//! is read only through bounds-checked copies, never through a Rust reference.
+//! A read-only mapping of a shared-memory peer's memory. The peer may write to its memory pool at
+//! any time, so the pool is read only through bounds-checked copies, never through a Rust
+//! reference.
 
 use crate::memory::REQUIRED_SEALS;
 use bytes::Bytes;
@@ -14,11 +15,11 @@ use std::ptr::{NonNull, null_mut};
 /// The `statfs` file system type of a memfd backed by normal pages. A hugetlb memfd is rejected,
 /// because accessing it can raise SIGBUS if huge pages run out.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
-/// Limit on the resident size of one mapping. Peer pages that this process has read count toward
-/// its resident set, so all of them are released once they exceed this size. Peers reuse their
-/// buffers, so a steady load usually stays below the limit and causes no page faults.
+/// Limit on the resident size of one mapping. The peer's pages count toward this process's resident
+/// set once they have been read. When they exceed this size, they are all released. Peers reuse
+/// their buffers, so a steady load usually stays below the limit and causes no page faults.
 const RESIDENT_BYTES_MAX: usize = 16 << 20;
-/// Number of bytes that the kernel maps per page fault (`fault_around_bytes`).
+/// Number of bytes that Linux maps per page fault by default (its fault-around size).
 const FAULT_AROUND_BYTES: usize = 64 << 10;
 
 pub(super) struct PeerMapping {
@@ -110,7 +111,7 @@ impl PeerMapping {
     }
 
     /// Converts the mapping of an export (memory that the peer no longer modifies) into `Bytes`.
-    /// Faults in all pages now, so that later reads do not.
+    /// Faults in all pages now, so that later reads cause no page faults.
     pub(super) fn into_immutable_bytes(self) -> Bytes {
         let advice = Advice::LinuxPopulateRead;
         // SAFETY: the range is this mapping, and the advice changes no contents.

@@ -1,8 +1,9 @@
-//! The reactor: one task per connection that executes the operations in the peer's ring, processes
-//! this end's completions, and sleeps when idle.
+//! The reactor: one task per shared-memory connection. It executes the operations in the peer's
+//! ring, processes this end's completions, and sleeps when idle. Each end publishes its state to
+//! the other in the words (`ControlWord`) of a shared control block.
 //!
-//! Invariant: the `Closed` word of this end's control block becomes `PEER_ACCESS_STOPPED` only once this end no
-//! longer copies from the peer's memory.
+//! Invariant: this end sets its `Closed` word to `PEER_ACCESS_STOPPED` only once it no longer
+//! copies from the peer's memory.
 
 use super::ShmLink;
 use super::control::{CLOSING, ControlWord, PEER_ACCESS_STOPPED, RING_BYTES};
@@ -102,9 +103,9 @@ impl<'a> Reactor<'a> {
         } else if is_peer_gone {
             link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
-        // Another thread may still be in `fail`. Until that call finishes, a READ may be copying
-        // from the peer's memory. `fail` sets the `Closed` word only after such copies have ended,
-        // so test that word instead of the queue pair's error state.
+        // Test the `Closed` word, not the queue pair's error state. Another thread may still be
+        // inside `fail`, and until that call finishes, a READ may be copying from the peer's
+        // memory. `fail` sets the word only after such copies have ended.
         link.own_control.load(ControlWord::Closed) >= CLOSING
     }
 
@@ -138,8 +139,7 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Executes the next operation. `available_bytes` is the number of unconsumed bytes in the
-    /// ring.
+    /// `available_bytes` is the number of unconsumed bytes in the peer's ring.
     async fn execute_next(&mut self, available_bytes: u64) -> Result<(), OperationError> {
         let protocol_error = OperationError::RemoteOperation;
         let mut encoded_descriptor = [0; DESCRIPTOR_BYTES];
@@ -196,7 +196,7 @@ impl<'a> Reactor<'a> {
         Ok(())
     }
 
-    /// Copies from the peer's pool into the granted range.
+    /// Copies a WRITE's data from the peer's pool into the local range that the peer was granted.
     fn execute_write(
         &mut self,
         (key, address, bytes): (u64, u64, u32),
@@ -238,7 +238,7 @@ impl<'a> Reactor<'a> {
     }
 
     /// Waits for space in the receive queue. Keeps processing this end's completions meanwhile,
-    /// since the application may be waiting for one before it drains the receive queue.
+    /// because the application may wait for a completion before it drains the receive queue.
     async fn wait_for_receive_queue_space(&mut self) -> Result<(), OperationError> {
         let link = self.link;
         if link.queue_pair.receive_queue.has_space() {
@@ -267,8 +267,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Wakes the peer if it is asleep and an operation that it waits for has completed since the
-    /// previous call to this method.
+    /// Wakes the peer if it is asleep and awaits an operation that has completed since the previous
+    /// call to this method.
     fn notify_peer(&mut self) {
         if self.completed_count == self.notified_count {
             return;
@@ -341,13 +341,14 @@ impl<'a> Reactor<'a> {
     }
 
     /// After a failure, tells the peer that this end has stopped accessing the peer's memory. Then
-    /// waits until the peer has also stopped or has died, and frees the quarantined buffers.
+    /// waits until the peer has also stopped or has died. Finally frees the buffers that the peer
+    /// might have been copying from.
     async fn stop(&mut self) {
         let link = self.link;
         link.own_control
             .store(ControlWord::Closed, PEER_ACCESS_STOPPED);
-        // Shutdown takes only a few wake-ups, so it skips the `Sleeping` word: both ends signal the
-        // other's eventfd unconditionally.
+        // Shutdown takes only a few wake-ups, so it ignores the `Sleeping` word. Each end signals
+        // the other's eventfd unconditionally.
         link.doorbell.ring_unconditionally();
         while !self.is_peer_gone
             && link.peer_control.load(ControlWord::Closed) != PEER_ACCESS_STOPPED
@@ -362,9 +363,12 @@ impl<'a> Reactor<'a> {
     }
 }
 
-/// Resolves when the peer has died or dropped the connection. The kernel closes a dead process's
-/// socket only after unmapping its memory, so by then the peer can no longer be copying from this
-/// end's pool. While waiting, also receives any exports that the peer sends over the socket.
+/// Resolves when the peer has died or dropped the connection. By then, the peer can no longer be
+/// copying from this end's pool: the kernel closes a dead process's socket only after unmapping its
+/// memory.
+///
+/// While waiting, also receives any exports (immutable shared buffers) that the peer sends over the
+/// socket.
 async fn wait_for_hangup(link: &ShmLink) {
     loop {
         if link.socket.readable().await.is_err() {

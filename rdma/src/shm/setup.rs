@@ -1,5 +1,6 @@
-//! Connection setup over a Unix socket. After the handshake, each end sends three file descriptors
-//! to the other.
+//! Setup of a shared-memory connection, over a Unix socket. After the authentication handshake,
+//! each end sends the other three file descriptors: its control block (the connection's shared
+//! state), its memory pool, and the eventfd that wakes it.
 
 use super::control::{LocalControlBlock, PeerControlBlock};
 use super::eventfd::{Doorbell, WakeEvent};

@@ -1,6 +1,6 @@
-//! Tests with a malicious peer, whose control block, ring and pool hold arbitrary, changing data.
-//! The connection may fail, but the honest end must not panic, hang, leak memory or allow a write
-//! without a grant.
+//! Tests of a shared-memory connection with a malicious peer, whose control block, ring and pool
+//! hold arbitrary, changing data. The connection may fail, but the honest end must not panic, hang,
+//! leak memory or allow a write that it has not granted.
 #![cfg(test)]
 
 use super::control::{

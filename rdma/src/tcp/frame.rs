@@ -14,7 +14,8 @@ pub(crate) const HEADER_BYTES: usize = 40;
 /// A decoded frame header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Frame {
-    /// Request: `bytes` bytes of payload follow, to be written to the granted range.
+    /// Request (RDMA WRITE): `bytes` bytes of payload follow. The receiver writes them at
+    /// `address`, if it has granted that access under `key`.
     Write {
         sequence: u64,
         key: u64,
@@ -22,7 +23,8 @@ pub(crate) enum Frame {
         bytes: u32,
         immediate: Option<u32>,
     },
-    /// Request: the receiver must respond with the contents of the granted range.
+    /// Request (RDMA READ): the receiver responds with `bytes` bytes from `address`, if it has
+    /// granted that access under `key`.
     Read {
         sequence: u64,
         key: u64,
@@ -31,7 +33,7 @@ pub(crate) enum Frame {
     },
     /// Request: a message of `bytes` bytes follows.
     Send { sequence: u64, bytes: u32 },
-    /// Response: all requests up to and including `sequence` were executed.
+    /// Response: all requests with sequence numbers up to and including `sequence` were executed.
     Ack { sequence: u64 },
     /// Response to a READ, followed by its data. All earlier requests were executed.
     ReadData { sequence: u64, bytes: u32 },

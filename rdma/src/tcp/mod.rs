@@ -1,4 +1,5 @@
-//! The `tcp` provider: the fabric over a TCP stream, for hosts without a common RDMA device.
+//! The `tcp` provider: RDMA-style operations over a TCP stream, for hosts that cannot reach each
+//! other over RDMA.
 //!
 //! A stream carries frames in both directions ([`frame`]): this end's requests, interleaved with
 //! its responses to the peer's requests. The end that receives a request checks it against the
@@ -55,8 +56,7 @@ pub(crate) struct TcpLink {
 }
 
 impl TcpLink {
-    /// Starts the connection's reader and writer. `channel` holds the encryption state, or is
-    /// `None` for a plaintext connection.
+    /// Starts the connection's reader and writer. `channel` is `None` for a plaintext connection.
     fn start(
         queue_pair: QueuePair,
         stream: TcpStream,
@@ -80,8 +80,8 @@ impl TcpLink {
         link
     }
 
-    /// Queues the frames for a chain of operations, in order, and writes as much as the socket
-    /// accepts without blocking. Returns the last operation's sequence number.
+    /// Queues one frame for each operation, in order, and writes as much as the socket accepts
+    /// without blocking. Returns the last operation's sequence number.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -112,8 +112,9 @@ impl TcpLink {
         oldest_operation_error: OperationError,
         final_frame: Option<Frame>,
     ) {
-        // A TCP peer never reads this process's memory, so the buffers can be freed immediately. If
-        // a frame is only partly written, the outbox keeps its payload alive.
+        // A TCP peer never reads this process's memory, so the operations' buffers can be freed
+        // immediately. If a frame is only partly written, `outbox` (the queue of outgoing frames)
+        // keeps its payload alive.
         if let Some(pending_operations) = self.queue_pair.fail(reason, oldest_operation_error) {
             drop(pending_operations);
             self.outbox.finish(final_frame.unwrap_or(Frame::Bye));

@@ -1,8 +1,8 @@
 //! Handles incoming frames: executes the peer's requests, and processes the responses to this end's
-//! requests.
+//! requests. A *grant* permits the peer to access a range of local memory.
 //!
-//! Invariant: payload is written only to memory whose grant was checked beforehand and is still
-//! valid.
+//! Invariant: a WRITE's payload is written only to memory whose grant was checked beforehand and is
+//! still valid.
 
 use super::TcpLink;
 use super::frame::{Frame, HEADER_BYTES};
@@ -30,8 +30,8 @@ const FRAME_COST_BYTES: usize = 8 << 10;
 /// Maximum number of executed requests per acknowledgement.
 const REQUESTS_PER_ACK_MAX: u64 = 16;
 /// Maximum bytes read and discarded after a failure. Closing a socket with unread data resets the
-/// connection. Draining avoids the reset, so that this end's last frame reaches a peer that is
-/// still sending.
+/// connection, and the peer could then lose this end's last frame. Draining the socket first avoids
+/// the reset.
 const DRAIN_BYTES_MAX: usize = 64 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -45,13 +45,13 @@ enum StopReason {
     LocalFailure,
     /// The peer rejected one of this end's operations, or sent an invalid response.
     RejectedByPeer(OperationError),
-    /// This end rejects a request from the peer. Holds the request's sequence number and the error
+    /// This end rejected a request from the peer. Holds the request's sequence number and the error
     /// to report.
     RejectRequest(u64, OperationError),
 }
 
-/// Reads and handles frames until the connection ends. `decryptor` decrypts the stream, and is `None`
-/// for a plaintext connection.
+/// Reads and handles frames until the connection ends. `decryptor` is `None` for a plaintext
+/// connection.
 pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
     let mut reader = Reader::new(link, opener);
     let reason = loop {
@@ -441,9 +441,10 @@ impl<'a> Reader<'a> {
         copied_bytes
     }
 
-    /// Acknowledges the executed requests. Then waits until the stream is readable, this end fails,
-    /// or the grant of `incoming_write` is revoked. `incoming_write` is the WRITE being received,
-    /// if any, with its sequence number.
+    /// Acknowledges the executed requests. Then waits until the stream is readable, the connection
+    /// fails locally, or the grant of `incoming_write` is revoked.
+    ///
+    /// `incoming_write` is the WRITE being received, if any, with its sequence number.
     async fn wait_readable(
         &mut self,
         incoming_write: Option<(u64, &IncomingWrite)>,

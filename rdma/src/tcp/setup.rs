@@ -54,8 +54,8 @@ pub(crate) struct PendingConnection {
     is_encrypted: bool,
 }
 
-/// Authenticates a peer and reads its request. Sends a rejection if the peer offers only plaintext
-/// and encryption is required.
+/// Authenticates a peer and reads its connection request. Rejects the peer if this end requires
+/// encryption and the peer offers only plaintext.
 pub(crate) async fn handshake(
     local_end: &LocalEnd,
     mut stream: TcpStream,

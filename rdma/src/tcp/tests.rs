@@ -1,5 +1,6 @@
-//! Tests with a malicious peer that sends arbitrary bytes after a valid setup. The connection may
-//! fail, but the honest end must not panic, hang, leak memory or allow a write without a grant.
+//! Tests of a TCP connection with a malicious peer that sends arbitrary bytes after a valid setup.
+//! The connection may fail, but the honest end must not panic, hang, leak memory or allow a write
+//! that it has not granted.
 #![cfg(test)]
 
 use super::frame::{Frame, HEADER_BYTES};
@@ -202,8 +203,8 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
     );
 }
 
-/// If a grant is sealed (revoked) halfway through a WRITE, the rest of the data is never written,
-/// and `seal` does not wait for the peer.
+/// If `seal` revokes a grant halfway through a WRITE, the rest of the data is never written, and
+/// `seal` does not wait for the peer.
 #[tokio::test]
 async fn revoking_grant_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
@@ -278,8 +279,8 @@ async fn grant_expiry_aborts_slow_write() {
     );
 }
 
-/// A peer that sends requests but never reads the responses cannot grow this end's outbox without
-/// bound, or keep the connection from shutting down.
+/// A peer that sends requests but never reads the responses cannot grow this end's queue of
+/// outgoing frames without bound, or keep the connection from shutting down.
 #[tokio::test]
 async fn peer_that_never_reads_is_disconnected() {
     let pool = Pool::create("test", 1 << 20).unwrap();

@@ -35,8 +35,8 @@ pub(super) struct Outbox {
 #[derive(Default)]
 struct State {
     frames: VecDeque<OutgoingFrame>,
-    /// Number of bytes of the frame at the head of `frames` that have been sent, or have been
-    /// encrypted and are waiting to be sent.
+    /// Number of bytes of the first frame in `frames` that have been sent. On an encrypted stream,
+    /// bytes count as soon as they have been encrypted.
     first_frame_written_bytes: usize,
     /// Set for an encrypted stream.
     encrypted_output: Option<EncryptedOutput>,
@@ -79,8 +79,7 @@ impl Payload {
 }
 
 impl Outbox {
-    /// Creates an empty outbox. `encryptor` encrypts the stream, and is `None` for a plaintext
-    /// connection.
+    /// Creates an empty queue of outgoing frames. `encryptor` is `None` for a plaintext connection.
     pub(super) fn new(sealer: Option<Sealer>) -> Self {
         let encrypted_output = sealer.map(|sealer| EncryptedOutput {
             encryptor: sealer,
@@ -140,9 +139,9 @@ impl Outbox {
         state.is_finished = true;
     }
 
-    /// Waits until any socket write on another thread has finished and dropped its references to
-    /// the payloads that it sent. Call this before completing an operation, because the peer's
-    /// response can arrive before that thread's `writev(2)` returns.
+    /// Waits until any socket write on another thread has finished and released the payloads that
+    /// it sent. Call this before completing an operation, because the peer's response can arrive
+    /// before that thread's `writev(2)` returns.
     pub(super) fn wait_for_concurrent_write(&self) {
         drop(self.state.lock());
     }
@@ -173,7 +172,7 @@ impl Outbox {
 
 impl Outbox {
     /// Continues writing after the socket was full. Called by the writer task. Returns true once
-    /// the queue is empty and other tasks may write directly again.
+    /// the queue is empty; other tasks may then write directly again.
     fn resume_writing(&self, stream: &TcpStream) -> bool {
         let mut state = self.state.lock();
         state.is_blocked = state.write(stream) == WriteProgress::Blocked;
@@ -286,9 +285,9 @@ impl State {
 /// last frame.
 pub(super) async fn run(link: &TcpLink) {
     let outbox = &link.outbox;
-    // Loop until the final frame is queued. Do not test the queue pair's error state instead: that
-    // state is set just before the final frame is queued, so the task could exit without sending
-    // the frame.
+    // Loop until the final frame is queued. Testing the connection's error state instead would be a
+    // race: that state is set just before the final frame is queued, so this task could exit
+    // without sending the frame.
     while !outbox.is_finished() {
         outbox.writer_wakeup.notified().await;
         while !outbox.is_finished() && !outbox.resume_writing(&link.stream) {

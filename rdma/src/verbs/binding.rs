@@ -1,6 +1,6 @@
 //! The resources of a work request that binds a memory window. A window gives a peer access to part
-//! of a memory registration (region). The window and region must live until the device has executed
-//! or flushed the request.
+//! of a registered memory region. The window and region must live until the device has executed or
+//! flushed the request.
 
 use super::ffi::{MemoryWindow, Region};
 use crate::engine::grants::AccessRight;
@@ -55,7 +55,7 @@ impl WindowBinding {
     }
 
     /// Takes the window out of this binding, so that it can be bound again. Call only after the
-    /// device has invalidated the window's key.
+    /// device has invalidated the window's rkey.
     pub(super) fn take_for_reuse(&self) -> Option<MemoryWindow> {
         let window = self.window.lock().take()?;
         window.set_key(self.key);
@@ -89,9 +89,9 @@ impl WindowBinding {
     }
 }
 
-/// Increments the key's low eight bits, as `ibv_inc_rkey` does. The application, not the device,
-/// chooses those bits, and must change them with each bind. The bits wrap around, so a key repeats
-/// every 256 binds.
+/// Increments the rkey's low eight bits, as libibverbs' ibv_inc_rkey() does. The application, not
+/// the device, chooses those bits, and must change them with each bind. The bits wrap around, so an
+/// rkey repeats every 256 binds.
 fn next_key(key: u32) -> u32 {
     (key & !0xff) | (key.wrapping_add(1) & 0xff)
 }

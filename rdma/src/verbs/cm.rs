@@ -29,15 +29,15 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::io::unix::AsyncFd;
 
-/// Default local ACK timeout: 4.096 µs × 2^16, or 0.27 s per attempt.
+/// Exponent of the default local ACK timeout: 4.096 µs × 2^16, or 0.27 s per attempt.
 const ACK_TIMEOUT_EXPONENT: u8 = 16;
 /// Upper limit on the ACK timeout exponent when timeouts are scaled up (see `TimeScale`): 4.096 µs
 /// × 2^20, or 4.3 s per attempt.
 const ACK_TIMEOUT_EXPONENT_MAX: u8 = 20;
 /// Transport retry count. It must not be 7, which Soft-RoCE treats as infinite.
 pub(super) const TRANSPORT_RETRIES: u8 = 6;
-/// Receiver-not-ready retry count. Flow control credits normally ensure that the peer has a receive
-/// buffer posted; the retries only cover a buffer that is posted slightly late.
+/// Receiver-not-ready (RNR) retry count. Credit-based flow control normally ensures that the peer
+/// has posted a receive buffer. The retries only cover a buffer that is posted slightly late.
 pub(super) const RNR_RETRIES: u8 = 6;
 /// The values of `RDMA_OPTION_ID`, `RDMA_OPTION_ID_TOS` and `RDMA_OPTION_ID_ACK_TIMEOUT` in
 /// librdmacm.
@@ -86,7 +86,6 @@ impl Drop for EventChannel {
     }
 }
 
-/// A CM event.
 #[derive(Debug)]
 pub(super) enum Event {
     AddressResolved,
@@ -94,8 +93,8 @@ pub(super) enum Event {
     /// A connection request. Its CM id uses the listener's event channel until
     /// `CmEndpoint::from_request` migrates the id.
     Request(CmId, Option<Greeting>),
-    /// The connection is established. On the connecting side, the event carries the private data of
-    /// the peer's reply.
+    /// The connection is established. On the connecting side, the event carries the peer's
+    /// `Greeting`, decoded from the private data of its reply.
     Established(Option<Greeting>),
     /// The peer rejected the connection, or was unreachable.
     Rejected(io::Error),
@@ -174,8 +173,8 @@ impl CmEndpoint {
         Ok(Self { id, channel })
     }
 
-    /// Returns the channel's file descriptor. The kernel disconnects the peer once all copies of
-    /// the descriptor are closed.
+    /// Returns the event channel's file descriptor. The kernel disconnects the peer once all copies
+    /// of the descriptor are closed, which tells the peer that this process has exited.
     pub(super) fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.channel.as_fd()
     }

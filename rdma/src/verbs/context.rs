@@ -16,7 +16,7 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Id of the process that first used RDMA connection management, or 0. A forked child inherits the
+/// PID of the process that first used RDMA connection management, or 0. A forked child inherits the
 /// open devices. The child's RDMA calls must be rejected, because they would affect the parent.
 static OWNER_PID: AtomicU32 = AtomicU32::new(0);
 const USED_AFTER_FORK_MESSAGE: &str = "the RDMA devices were opened before a fork, so this child process cannot use them: start processes with spawn or forkserver";
@@ -38,7 +38,8 @@ pub(super) fn check_not_forked() -> Result<(), &'static str> {
     }
 }
 
-/// The context of an open device. It does not keep the device open; the holder must ensure that.
+/// The libibverbs context of an open device. It does not keep the device open; its holder must
+/// ensure that, for example with an `OpenDevice`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Context(pub(super) NonNull<ibv_context>);
 

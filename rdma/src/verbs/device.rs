@@ -1,12 +1,13 @@
 //! The RDMA devices that a fabric `Domain` uses. On each device, the `Domain` has its own
 //! protection domain, one registration of its buffer pool, and registered buffers for SEND and RECV
-//! messages.
+//! messages. Each message buffer is called a *slot*.
 //!
 //! The listen or connect address selects the device. If the host has a single device, the pool is
 //! registered when the `Domain` is opened. Otherwise it is registered with each device when that
 //! device is first used. Memory keys are specific to a device.
 //!
-//! Invariant: the pool's registration alone gives peers no access; only grants do (`link::window`).
+//! Invariant: the pool's registration alone gives peers no access. A peer needs a *grant*: the
+//! permission to access one range of the pool (`link::window`).
 
 use super::completion::{CompletionHandlerTable, CqReservation, Poller};
 use super::context::{Context, OpenDevice, check_not_forked};
@@ -22,8 +23,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of receive buffers per connection. Each message buffer is called a *slot*. A connection's
-/// send slots follow its receive slots in memory.
+/// Number of receive buffers per connection. A connection's send slots follow its receive slots in
+/// memory.
 pub(super) const RECEIVE_SLOTS: usize = 72;
 pub(super) const SEND_SLOTS: usize = 24;
 const MESSAGE_BYTES_PER_CONNECTION: usize =
@@ -51,9 +52,9 @@ pub(crate) fn available() -> Result<(), Unavailable> {
 pub(super) enum GrantMethod {
     /// A memory window on the pool's registration. The device enforces the window's bounds.
     Window,
-    /// A window on a registration of exactly the granted range. Needed for Soft-RoCE, which checks
-    /// a window's key, rights and queue pair, but checks bounds only against the underlying
-    /// registration.
+    /// A memory window on a registration of exactly the granted range. Soft-RoCE needs this,
+    /// because it does not enforce a window's bounds. It checks the window's key, rights and queue
+    /// pair, but checks bounds only against the underlying registration.
     WindowOnRegion,
     /// A registration of exactly the granted range, for devices without memory windows. Every queue
     /// pair in the protection domain can use its key.
@@ -125,8 +126,8 @@ pub(super) fn numa_node(device_name: &str) -> Option<usize> {
 /// windows.
 ///
 /// Support is tested by allocating a window, because the capability flag is unreliable. Broadcom's
-/// kernel driver sets the flag (`bnxt_re_query_device`), but its library does not implement windows
-/// (rdma-core, `providers/bnxt_re/main.c`).
+/// kernel driver (bnxt_re) sets the flag, but its library does not implement windows (rdma-core,
+/// `providers/bnxt_re/main.c`).
 fn try_register_for_windows(
     domain: &Arc<ProtectionDomain>,
     register: impl Fn(Access) -> io::Result<Region>,
@@ -189,8 +190,8 @@ impl Device {
         let domain = Arc::new(ProtectionDomain::allocate(&context)?);
         let register = |access| {
             let (memory, bytes) = (pool.mapping().base().as_ptr(), pool.capacity_bytes());
-            // SAFETY: the pool's mapping outlives the region: `pool` is dropped after
-            // `region`.
+            // SAFETY: the pool's mapping outlives the region, because `Device` drops its pool after
+            // the pool's registration.
             unsafe {
                 Region::register_with_relaxed_ordering(&domain, memory, bytes, ADDRESS_BASE, access)
             }
@@ -347,8 +348,8 @@ impl MessageSlots {
     /// The device must not access the slot while the slice is in use: the slot's receive must have
     /// completed, and must not have been posted again.
     pub(super) unsafe fn received_data(&self, slot: usize, bytes: usize) -> &[u8] {
-        // SAFETY: the range is inside the chunk's mapping and initialised (a new memfd is zeroed);
-        // the caller guarantees the rest.
+        // SAFETY: the range is inside the chunk's mapping, and is initialised because a new memfd
+        // is zeroed. The caller guarantees that the device does not access the range.
         unsafe {
             std::slice::from_raw_parts(self.address(slot) as *const u8, bytes.min(SLOT_BYTES))
         }

@@ -83,8 +83,8 @@ impl ProtectionDomain {
 
 impl Drop for ProtectionDomain {
     fn drop(&mut self) {
-        // SAFETY: we allocated the protection domain. No object created from it remains, because
-        // each holds it by `Arc`.
+        // SAFETY: we allocated the protection domain. Every object created from it holds it by
+        // `Arc`, so all of them are already gone.
         log_if_failed(
             "deallocate a protection domain",
             check_return_code(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }),
@@ -109,7 +109,7 @@ fn log_if_failed(action: &str, result: io::Result<()>) {
     }
 }
 
-/// The access rights of a registration.
+/// The access rights of a memory region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Access {
     /// Local access only, but memory windows may be bound to the region to give remote access.
@@ -159,7 +159,8 @@ unsafe impl Send for Region {}
 unsafe impl Sync for Region {}
 
 impl Region {
-    /// Registers `bytes` bytes at `memory`. The device and peers then see them at `address`.
+    /// Registers `bytes` bytes at `memory`. Work requests, both local and remote, address the first
+    /// byte as `address` (the I/O virtual address).
     ///
     /// # Safety
     /// The memory must stay mapped until the region is dropped, and its owners must expect the
@@ -178,9 +179,9 @@ impl Region {
     /// Like `register`, but with PCIe relaxed ordering, which lets the device write bytes in any
     /// order. Falls back to strict ordering on older kernels.
     ///
-    /// Relaxed ordering is safe because pool memory is read only after a completion. The completion
-    /// cannot overtake the data: relaxed ordering is an attribute of each PCIe write, and the
-    /// device writes the completion without that attribute.
+    /// Relaxed ordering is safe because callers read the memory only after a completion. The
+    /// completion cannot overtake the data: relaxed ordering is an attribute of each PCIe write,
+    /// and the device writes the completion without that attribute.
     ///
     /// # Safety
     /// As for [`Region::register`].
@@ -223,10 +224,11 @@ impl Region {
         unsafe { Self::from_raw(region, domain) }
     }
 
-    /// Takes ownership of a registration returned by the library.
+    /// Takes ownership of a region that libibverbs returned. If `region` is null, returns the last
+    /// OS error.
     ///
     /// # Safety
-    /// `region` must be null, or a region of this domain with no other owner.
+    /// `region` must be null, or a region of `domain` with no other owner.
     pub(super) unsafe fn from_raw(
         region: *mut ibv_mr,
         domain: &Arc<ProtectionDomain>,
@@ -284,7 +286,8 @@ impl Drop for Region {
     }
 }
 
-/// A type 2 memory window, which a work request binds to part of a region for one queue pair.
+/// A type 2 memory window. A work request binds it to part of a region, which the peer of that one
+/// queue pair can then access.
 pub(super) struct MemoryWindow {
     window: NonNull<ibv_mw>,
     _domain: Arc<ProtectionDomain>,
@@ -292,8 +295,8 @@ pub(super) struct MemoryWindow {
 
 // SAFETY: libibverbs is thread-safe.
 unsafe impl Send for MemoryWindow {}
-// SAFETY: as above; only the thread that binds the window writes the key, and it does so before the
-// window is shared.
+// SAFETY: as above. Only the thread that binds the window writes the window's remote key, and it
+// does so before the window is shared.
 unsafe impl Sync for MemoryWindow {}
 
 impl MemoryWindow {
@@ -312,14 +315,15 @@ impl MemoryWindow {
         self.window.as_ptr()
     }
 
-    /// Returns the key from the window's allocation or its last bind.
+    /// Returns the remote key from the last bind, or from the allocation if the window was never
+    /// bound.
     pub(super) fn key(&self) -> u32 {
         // SAFETY: a live window.
         unsafe { (*self.window.as_ptr()).rkey }
     }
 
-    /// Records the key of the last bind. The application must do this, because libibverbs
-    /// identifies the window by that key in the next bind.
+    /// Stores the remote key of the last bind. libibverbs does not update this field itself, but
+    /// uses it to identify the window in the next bind.
     pub(super) fn set_key(&self, key: u32) {
         // SAFETY: a live window with a single owner; no outstanding work request refers to it.
         unsafe { (*self.window.as_ptr()).rkey = key }
@@ -362,8 +366,8 @@ impl CompletionChannel {
         Ok(channel)
     }
 
-    /// Takes one event, and returns the `queue_number` that its completion queue was created with,
-    /// or `None` if there is no event.
+    /// Consumes and acknowledges one event. Returns the `queue_number` of the completion queue that
+    /// raised it, or `None` if no event is pending.
     pub(super) fn take_event(&self) -> Option<usize> {
         let (mut queue, mut queue_number) = (null_mut(), null_mut());
         // SAFETY: the channel is live. An event's queue cannot be destroyed until the event is
@@ -387,8 +391,8 @@ impl AsFd for CompletionChannel {
 
 impl Drop for CompletionChannel {
     fn drop(&mut self) {
-        // SAFETY: we created the channel. None of its queues remains, because each holds it by
-        // `Arc`.
+        // SAFETY: we created the channel. Every completion queue holds its channel by `Arc`, so all
+        // of them are already gone.
         log_if_failed(
             "destroy a completion channel",
             check_return_code(unsafe { ibv_destroy_comp_channel(self.channel.as_ptr()) }),
@@ -458,8 +462,9 @@ impl CompletionQueue {
 
 impl Drop for CompletionQueue {
     fn drop(&mut self) {
-        // SAFETY: we created the queue. None of its queue pairs remains, because each holds it by
-        // `Arc`. Every event was acknowledged when it was taken.
+        // SAFETY: we created the queue. Every queue pair that uses it keeps it alive, so all of
+        // them are already gone. `CompletionChannel::take_event` has acknowledged every event that
+        // it returned.
         log_if_failed(
             "destroy a completion queue",
             check_return_code(unsafe { ibv_destroy_cq(self.queue.as_ptr()) }),

@@ -1,11 +1,13 @@
 //! Registers externally owned memory (`AdoptedMemory`) with an RDMA device.
 //!
-//! The first time that the memory is used with a device, all of it is registered in the pool's
-//! protection domain. The registration allows only local access and window binding, so it gives
-//! peers no access. The exception is a grant on a device that needs a registration of exactly the
-//! granted range ([`super::link::window`]): then only that range is registered. A failed
-//! registration is retried only after `REGISTRATION_RETRY_DELAY`, since a transfer would otherwise retry it for
-//! every chunk.
+//! The first time that the memory is used with a device, all of it is registered in the same
+//! protection domain as the buffer pool. The registration allows only local access and the binding
+//! of memory windows, so by itself it gives peers no access. Some devices can limit a peer's access
+//! to a range only through a registration of exactly that range. [`super::link::window`] creates
+//! those registrations.
+//!
+//! A failed registration is retried only after `REGISTRATION_RETRY_DELAY`. Otherwise a transfer
+//! would retry it for every chunk.
 //!
 //! Invariant: a registration never outlives its memory. [`AdoptedMemory`] drops its registrations
 //! first, and every user of a registration holds the `AdoptedMemory`.

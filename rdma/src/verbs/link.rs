@@ -1,13 +1,14 @@
 //! One end of a verbs connection: queued operations, posted work requests and their completions.
 //!
-//! Operations wait in `outbox` until the device's send queue has space. An operation that consumes
-//! one of the peer's posted receives (a SEND, or a WRITE with immediate data) also waits for a
-//! flow-control credit. There is no dedicated posting thread: an operation is posted by whichever
-//! thread unblocks it (`posting.rs`). See `inbound.rs` for receives and `lifecycle.rs` for
-//! teardown.
+//! Each operation becomes one or more work requests, which wait in `data_queue` until the device's
+//! send queue has space. An operation that consumes one of the peer's posted receives (a SEND, or a
+//! WRITE with immediate data) also waits for a flow-control credit. There is no dedicated posting
+//! thread: an operation is posted by whichever thread unblocks it (`posting.rs`). See `inbound.rs`
+//! for receives and `lifecycle.rs` for teardown.
 //!
-//! Only the last work request of a chain is signalled. Its completion implies that the earlier
-//! requests have completed too, since a queue pair completes requests in order.
+//! Operations can be posted together as a chain. Only the last work request of a chain is
+//! signalled. Its completion implies that the earlier requests have completed too, since a queue
+//! pair completes requests in order.
 //!
 //! Invariant: a work request leaves `posted_requests` only on completion or when the queue pair is
 //! destroyed, never because a caller stopped waiting.
@@ -43,9 +44,12 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// Set in the work request id of a receive. Bits 0 to 30 of the id hold the index of the receive's
-/// message buffer, or, for a request on the send queue, the low bits of its request number. Bits 32
-/// to 63 hold the connection number.
+/// Marks a work request id as that of a receive. The layout of an id is:
+///
+/// - Bits 0 to 30: the index of a receive's message buffer, or the low bits of any other request's
+///   number.
+/// - Bit 31: this flag.
+/// - Bits 32 to 63: the connection number.
 const RECEIVE_FLAG: u32 = 1 << 31;
 
 /// One end of a connection over an RDMA device.
@@ -54,7 +58,7 @@ pub(crate) struct VerbsLink {
     pub(crate) shutdown: ShutdownSignal,
     pub(super) number: u32,
     state: Mutex<State>,
-    /// Wakes the connection's task.
+    /// Wakes the connection's background task, which handles timers and teardown (`lifecycle.rs`).
     pub(super) task_notify: Notify,
     /// When the connection's task next wakes up without being notified.
     pub(super) next_wakeup: Mutex<Instant>,
@@ -62,10 +66,11 @@ pub(crate) struct VerbsLink {
     pub(super) device_qp: DeviceQueuePair,
     pub(super) message_slots: MessageSlots,
     pub(super) cq_reservation: CqReservation,
-    /// Unbound memory windows for future grants, in the order in which they were freed.
+    /// Unbound memory windows, in the order in which they were freed. Each can be reused to grant
+    /// the peer access to a memory range.
     free_windows: Mutex<VecDeque<MemoryWindow>>,
-    /// The connection manager id. It must be dropped after the device queue pair, which depends on
-    /// it.
+    /// The connection's endpoint in the RDMA connection manager. Must be dropped after `device_qp`,
+    /// which depends on it.
     pub(super) cm: CmEndpoint,
     pub(super) device: Arc<Device>,
 }
@@ -267,8 +272,8 @@ impl VerbsLink {
     }
 
     /// Discards the work requests that have not been posted yet. If `bye` is given, queues it as
-    /// the connection's final message. `failed_operations` are kept, because the device may still
-    /// access their memory.
+    /// the connection's final message. Holds `failed_operations` until teardown, because the device
+    /// may still access their memory.
     pub(super) fn start_closing(&self, failed_operations: Vec<Operation>, bye: Option<Bye>) {
         let mut state = self.state.lock();
         state.data_queue.clear();
@@ -325,7 +330,7 @@ impl VerbsLink {
             .into_iter()
             .for_each(|window| window.finish(self));
         // A SEND that was split into fragments is complete only when its last fragment has
-        // completed.
+        // completed. `last_completed_sequence` therefore excludes a partly sent message.
         self.pair
             .send_queue
             .complete_through_including_reads(last_completed_sequence);

@@ -23,10 +23,10 @@ pub(super) const GREETING_BYTES: usize = 12;
 
 const MAGIC: [u8; 4] = *b"10-4";
 const VERSION: u8 = 1;
-/// Set in a `Bye`'s error code if the `Bye`'s recipient posted the failed operation.
+/// Set in the error code of a `Bye` (the connection's final message) if its recipient posted the
+/// failed operation.
 const RECIPIENT_OPERATION_FLAG: u32 = 0x100;
 
-/// The header of a SEND.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Header {
     pub(super) kind: Kind,

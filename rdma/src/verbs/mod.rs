@@ -1,11 +1,12 @@
-//! The fabric over RDMA devices (InfiniBand, RoCE v2, iWARP, Soft-RoCE), using libibverbs and
+//! The transport for RDMA devices (InfiniBand, RoCE v2, iWARP, Soft-RoCE), using libibverbs and
 //! librdmacm.
 //!
-//! Each connection is an RC queue pair set up by the connection manager. The device executes
-//! one-sided operations, and checks every access by a peer ([`link::window`]). [`message`]
-//! documents the wire format. This module adds what the device lacks:
+//! Each connection is a reliable connected (RC) queue pair that the connection manager sets up. The
+//! device executes one-sided operations. It checks every access by a peer against a *grant*, the
+//! peer's permission to access one memory range ([`link::window`]). [`message`] documents the wire
+//! format. This module adds what the device lacks:
 //!
-//! - Credits, so that every SEND finds a posted receive ([`link::inbound`]).
+//! - Flow-control credits, so that every SEND finds a posted receive ([`link::inbound`]).
 //! - Authentication of each new connection with the cluster key ([`stream`]), since RoCE has none.
 //! - Grant expiry, timeouts and orderly teardown ([`link::lifecycle`]).
 //!

@@ -22,8 +22,8 @@ use std::sync::Arc;
 
 /// Maximum number of outstanding data work requests (READs, WRITEs and message fragments).
 pub(super) const DATA_REQUESTS_MAX: usize = 160;
-/// Maximum number of outstanding control requests: window binds and invalidations, credits, probes
-/// and the `Bye`.
+/// Maximum number of outstanding control requests. These bind or invalidate a memory window, return
+/// flow-control credits, probe the peer, or send the connection's final message (`Bye`).
 pub(super) const CONTROL_REQUESTS_MAX: usize = 64;
 /// Maximum number of outstanding completions per connection.
 pub(super) const COMPLETIONS_MAX: u32 =
@@ -73,7 +73,8 @@ pub(super) struct LocalBuffer {
 }
 
 impl WorkRequest {
-    /// Returns the number of bytes that the posting thread copies on a software device.
+    /// Returns the number of bytes that the posting thread copies on a software device, such as
+    /// Soft-RoCE.
     pub(super) fn bytes(&self) -> usize {
         match &self.kind {
             WorkKind::Write { local, .. } | WorkKind::Send { local } => local.bytes as usize,
@@ -114,7 +115,8 @@ impl DeviceQueuePair {
         attributes.cap.max_recv_sge = 1;
         attributes.cap.max_inline_data = INLINE_SEND_BYTES_MAX as u32;
         attributes.qp_type = ibv_qp_type::IBV_QPT_RC;
-        // SAFETY: the id is live, and the domain and completion queues belong to its device.
+        // SAFETY: `cm_id` is live, and the protection domain and the completion queue belong to its
+        // device.
         check_return_code(unsafe {
             rdma_create_qp(cm_id.as_ptr(), device.domain.as_ptr(), &raw mut attributes)
         })?;
@@ -130,12 +132,11 @@ impl DeviceQueuePair {
         let Some(handle) = handle.as_ref() else {
             return Err(0);
         };
-        // SAFETY: the queue pair is live. The pending operations and the connection's message slots
-        // own the memory until the requests complete.
+        // SAFETY: the queue pair is live. Until a request completes, its memory is kept alive by
+        // its pending operation or by the connection's message buffers.
         unsafe { post(handle.qp, requests) }
     }
 
-    /// Posts a receive into the message buffer `slot`.
     pub(super) fn post_receive(&self, id: u64, slot: LocalBuffer) -> io::Result<()> {
         let handle = self.0.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
@@ -151,7 +152,7 @@ impl DeviceQueuePair {
             num_sge: 1,
         };
         let mut bad_request = null_mut();
-        // SAFETY: a live queue pair; the device owns the slot until the receive completes.
+        // SAFETY: a live queue pair. The device owns the buffer until the receive completes.
         check_return_code(unsafe {
             ibv_post_recv(handle.qp.as_ptr(), &raw mut request, &raw mut bad_request)
         })
@@ -231,8 +232,8 @@ pub(super) unsafe fn post(qp: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Resu
     let mut sges: Vec<ibv_sge> = requests.iter().map(to_sge).collect();
     let mut chain: Vec<ibv_send_wr> = Vec::with_capacity(requests.len());
     for (request, sge) in requests.iter().zip(&mut sges) {
-        // SAFETY: a binding's window and region stay alive until the request is executed, flushed
-        // or cancelled (see `link::window`).
+        // SAFETY: the memory window and the region of a bind request stay alive until the request
+        // is executed, flushed or cancelled (see `link::window`).
         chain.push(unsafe { to_send_wr(request, sge) });
     }
     let chain_head = chain.as_mut_ptr();

@@ -216,9 +216,9 @@ impl VerbsListener {
         }
     }
 
-    /// Waits `REBIND_INTERVAL`, then tries to listen again after the device was removed. The device
-    /// may return: a NIC that recovers from an error or is reconfigured removes its device and adds
-    /// a new one.
+    /// Waits `REBIND_INTERVAL`, then tries to listen again after the device was removed. A removal
+    /// is often temporary: when a NIC recovers from an error or is reconfigured, its driver removes
+    /// the device and adds a new one.
     async fn try_rebind(&mut self) {
         sleep(REBIND_INTERVAL).await;
         // Make the library rescan devices and close the removed ones. Soft-RoCE cannot add a new

@@ -1,4 +1,5 @@
-//! Presents a new connection's messages as a byte stream. Used only for the handshake and setup.
+//! Presents a new RDMA connection's messages as a byte stream. Used only for authentication and
+//! connection setup.
 
 use super::link::VerbsLink;
 use crate::ConnectionError;

@@ -1,5 +1,6 @@
 //! Keys derived from a connection's shared secret. They encrypt the payloads of one-sided WRITEs,
-//! and the encrypted units (*records*) of the legacy stream format.
+//! and streams to legacy peers that do not use TLS. Each unit that is encrypted with its own nonce
+//! is called a *record*.
 
 use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::error::Unspecified;

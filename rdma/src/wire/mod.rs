@@ -1,8 +1,8 @@
 //! Encryption in transit, and its negotiation.
 //!
-//! Each end sends an [`EncryptionOffer`], authenticated with the cluster key, and both ends derive
-//! from the two offers whether to encrypt. Without the cluster key, a man in the middle can neither
-//! downgrade the connection to plain text nor read encrypted traffic.
+//! Each end sends an [`EncryptionOffer`], authenticated with the cluster key. From the two offers,
+//! both ends reach the same decision on whether to encrypt. Without the cluster key, a man in the
+//! middle can neither downgrade the connection to plain text nor read encrypted traffic.
 //!
 //! The encryption keys come from [`tls`], or from [`legacy`] if the peer does not speak TLS. The
 //! keys encrypt either a TCP [`stream`] or the [`payload`] of one-sided writes.
@@ -29,8 +29,8 @@ pub(crate) struct ConnectionEncryption {
     pub(crate) channel_binding: Option<[u8; 32]>,
     /// Whether this end prefers or requires encryption, as opposed to merely supporting it.
     pub(crate) prefers_encryption: bool,
-    /// Set for encrypted `shm` and `verbs` connections, which encrypt each payload rather than a
-    /// stream.
+    /// Set for encrypted shared-memory (`shm`) and RDMA (`verbs`) connections, which encrypt each
+    /// payload rather than a stream.
     pub(crate) payload_cipher: Option<PayloadCipher>,
 }
 

@@ -73,7 +73,7 @@ pub(crate) enum MessageBody {
 
 /// A received WRITE that has not been decrypted yet.
 pub(crate) struct EncryptedWrite {
-    /// Offset of the written data within the granted range.
+    /// Offset of the written data within the grant, the memory range that the peer may write to.
     pub(crate) offset: usize,
     bytes: usize,
     tag: [u8; TAG_BYTES],
@@ -163,9 +163,9 @@ impl PayloadCipher {
         EncryptGuard(self.outgoing.lock())
     }
 
-    /// Decrypts the peer's next message. Returns the message's write notice, if any, with the key
-    /// that decrypts that WRITE, and the message's body. Returns `None` if the message is invalid
-    /// or out of sequence.
+    /// Decrypts the peer's next message, and returns its body. If the message announces a WRITE,
+    /// also returns the `WriteNotice` and the key that decrypts the written data. Returns `None` if
+    /// the message is invalid or out of sequence.
     pub(crate) fn open(
         &self,
         message: &[u8],
@@ -180,8 +180,8 @@ impl PayloadCipher {
     }
 }
 
-/// The cipher key and nonce for decrypting one received WRITE, until that WRITE is matched to its
-/// grant.
+/// The cipher key and nonce of one received WRITE. The receiver holds them until it has found the
+/// grant that the WRITE went to.
 pub(crate) struct WriteDecryptionKey {
     key: Arc<LessSafeKey>,
     nonce: Nonce,
@@ -357,8 +357,8 @@ mod tests {
     }
 
     proptest! {
-        /// A peer that has the keys can send any plain text. The receiver must either reject the
-        /// message, or parse it as the type that its first byte specifies.
+        /// A peer that has the keys can encrypt arbitrary bytes. The receiver must either reject
+        /// such a message, or parse it as the kind that its first byte specifies.
         #[test]
         fn arbitrary_authenticated_message_is_rejected_or_harmless(mut payload in prop::collection::vec(any::<u8>(), 0..80), kind in 0u8..6) {
             payload.iter_mut().take(1).for_each(|kind_byte| *kind_byte = kind);

@@ -1,5 +1,6 @@
-//! Encryption and decryption for the two directions of a stream. The types here do no I/O of their
-//! own, so that callers can batch records into large writes.
+//! Encryption and decryption for the two directions of a stream. Data is encrypted in units called
+//! records, as in TLS. The types here do no I/O of their own, so that callers can batch records
+//! into large writes.
 
 use super::keys::SharedSecret;
 use super::legacy::{self, record};
@@ -8,14 +9,16 @@ use aws_lc_rs::error::Unspecified;
 use std::io;
 
 /// The ciphers for both directions of an encrypted stream. `channel_binding` is a value unique to
-/// this stream, which clients include in logins so that they cannot be replayed on another stream.
+/// this stream. Clients include it in their login messages, so that a login cannot be replayed on
+/// another stream.
 pub(crate) struct StreamCiphers {
     pub(crate) sealer: Sealer,
     pub(crate) opener: Opener,
     pub(crate) channel_binding: [u8; 32],
 }
 
-/// The result of a key exchange.
+/// The result of a key exchange: a TLS session, or a bare shared secret if the peer runs an old
+/// release without TLS.
 pub(crate) enum KeyExchangeResult {
     Tls(Box<TlsSession>),
     Legacy(Box<SharedSecret>),
@@ -59,8 +62,8 @@ pub struct Sealer(Protocol<tls::Sealer, record::Sealer>);
 
 impl Sealer {
     /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Stops when
-    /// the input ends, or after the record that brings the consumed input to at least `limit`
-    /// bytes. Returns the number of plaintext bytes consumed.
+    /// the input ends, or once at least `limit` input bytes are consumed. The limit is checked only
+    /// between records. Returns the number of input bytes consumed.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,

@@ -1,11 +1,13 @@
-//! TLS 1.3 between two ends that have completed the cluster-key handshake.
+//! TLS 1.3 between two ends that have already proved to each other that they know the cluster key.
+//! That earlier handshake also gave them a shared *session key*.
 //!
-//! The initiator is the TLS client. The acceptor presents an ephemeral raw public key (RFC 7250),
-//! which does not prove the acceptor's identity. Instead, each end authenticates itself with a
-//! *confirmation*, sent as its first application data. The confirmation is a MAC over keying
-//! material that is exported from the TLS session. The MAC key is the session key of the
-//! cluster-key handshake. A man in the middle lacks that key, so it cannot compute a confirmation.
-//! It cannot forward one either, because it has a different TLS session with each end.
+//! The connection's initiator is the TLS client. The acceptor presents an ephemeral raw public key
+//! (RFC 7250), which does not prove the acceptor's identity. Instead, each end authenticates itself
+//! with a *confirmation*, sent as its first application data. The confirmation is a MAC over keying
+//! material that is exported from the TLS session. The MAC key is the session key.
+//!
+//! A man in the middle lacks the session key, so it cannot compute a confirmation. It cannot
+//! forward one either, because it has a different TLS session with each end.
 
 use super::keys::SharedSecret;
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
@@ -42,8 +44,8 @@ const RECEIVE_BUFFER_BYTES: usize = 8 * (PLAINTEXT_BYTES_MAX + 22);
 /// A TLS session whose peer has been authenticated by its confirmation.
 pub(crate) struct TlsSession {
     connection: Connection,
-    /// The secret exported from the TLS session. The channel binding and the keys for one-sided
-    /// writes are derived from it.
+    /// The secret exported from the TLS session. The keys for one-sided writes are derived from it,
+    /// and so is the channel binding that ties client logins to this connection.
     pub(crate) secret: SharedSecret,
 }
 
@@ -109,7 +111,7 @@ impl TlsSession {
     }
 
     /// Splits the session into an encryptor for outgoing data and a decryptor for incoming data.
-    /// They share the TLS connection through a mutex, and hold it for one record at a time.
+    /// They share the TLS connection through a mutex. Each holds the lock for one record at a time.
     pub(crate) fn split(self) -> (Sealer, Opener) {
         let connection = Arc::new(Mutex::new(self.connection));
         let buffer = vec![0; RECEIVE_BUFFER_BYTES].into_boxed_slice();
@@ -200,9 +202,9 @@ impl Sealer {
                 break;
             }
             let mut connection = self.0.lock();
-            // This write fails only after a fatal TLS error, which `Opener` has already reported.
-            // The data is then discarded, as a broken socket would discard it, and `out` receives
-            // only the TLS alert.
+            // This write fails only after a fatal TLS error, which the decrypting half (`Opener`)
+            // has already reported. The data is then discarded, as on a broken socket, and `out`
+            // receives only the TLS alert.
             let _ = connection.writer().write_vectored(&slices);
             take_pending_records(&mut connection, out);
             consumed_bytes += PLAINTEXT_BYTES_MAX - remaining_capacity;

@@ -1,5 +1,5 @@
-//! Shared fixtures for fabric tests: two domains and connections between them, on a chosen
-//! provider.
+//! Shared fixtures for tests of the transport: two `Domain`s and connections between them. A
+//! `Domain` owns a buffer pool and uses one `Provider`: shared memory, TCP or RDMA verbs.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -46,7 +46,8 @@ pub const LONG_TTL: Duration = Duration::from_secs(600);
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, 8 in the emulated VM of
-/// `tools/with-rxe`, or else 1. The first call also scales the fabric's timeouts by this factor.
+/// `tools/with-rxe`, or else 1. The first call also scales the transport's own timeouts by this
+/// factor.
 pub fn slowdown_factor() -> u32 {
     static SLOWDOWN_FACTOR: OnceLock<u32> = OnceLock::new();
     *SLOWDOWN_FACTOR.get_or_init(|| {
@@ -156,7 +157,7 @@ impl Fabric {
     }
 }
 
-/// Copies `bytes` into a frozen buffer from the domain's pool.
+/// Copies `bytes` into a buffer from the domain's pool, and makes the buffer immutable.
 pub fn frozen_buffer(domain: &Domain, bytes: &[u8]) -> Frozen {
     let mut buffer = domain.pool().try_lease(bytes.len()).unwrap();
     buffer.copy_from_slice(bytes);

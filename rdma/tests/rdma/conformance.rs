@@ -1,4 +1,8 @@
-//! Conformance tests that every provider must pass: successful operations.
+//! Conformance tests for successful operations, which every provider (shared memory, TCP, RDMA
+//! verbs) must pass.
+//!
+//! A *grant* lets the peer read or write one range of a buffer. *Sealing* a write grant revokes it
+//! and returns the written bytes.
 //!
 //! Providers are listed in `on_every_provider!`. Rejected operations are tested in
 //! `conformance_rejections.rs`.
@@ -420,7 +424,7 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
             .await
             .unwrap();
         drop(completion);
-        // Lease and overwrite free pool memory. This corrupts the transfer if the WRITE released
+        // Allocate and overwrite free pool memory. This corrupts the transfer if the WRITE released
         // its source buffer too early.
         if let Some(mut free_buffer) = fabric.client.pool().try_lease(1 << 20) {
             free_buffer.fill(0xdd);

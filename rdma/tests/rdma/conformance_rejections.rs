@@ -1,5 +1,8 @@
-//! Conformance tests for operations that every provider must reject, and for the state that a
-//! rejection leaves both ends of the connection in.
+//! Conformance tests for operations that every provider (shared memory, TCP, RDMA verbs) must
+//! reject. They also check the state of both ends of the connection after a rejection.
+//!
+//! A *grant* lets the peer read or write one range of a buffer. *Sealing* a write grant revokes it
+//! and returns the written bytes.
 
 use crate::common::{
     Fabric, LONG_TTL, endpoint, eventually, frozen_buffer, open, pseudorandom_bytes, repetitions,
@@ -109,7 +112,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         ("a grant for the opposite access", |remote| remote),
     ];
     for (label, mutate) in mutations {
-        // WRITE
+        // A WRITE to the invalid range must fail and leave the memory unchanged.
         let pair = ConnectedPair::new(&mut fabric).await;
         let mut buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
         buffer.fill(0xee);
@@ -151,7 +154,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             "WRITE with {label}"
         );
 
-        // READ
+        // A READ of the invalid range must fail too.
         let pair = ConnectedPair::new(&mut fabric).await;
         let read_grant = pair
             .server
@@ -362,8 +365,8 @@ async fn random_keys_are_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[1; 64]);
     let mut accepted_count = 0;
-    // On verbs, generate 32-bit keys, because RDMA devices check only 32 bits, and make fewer
-    // attempts, because each attempt needs a new connection and those are slow to set up.
+    // On verbs, generate 32-bit keys, because RDMA devices check only 32 bits. Also make fewer
+    // attempts: each one needs a new connection, which is slow to set up on verbs.
     let (attempt_count, key_mask) = if provider == Provider::Verbs {
         (500, u64::from(u32::MAX))
     } else {
@@ -565,7 +568,7 @@ async fn send_to_stalled_receiver_fails_with_receiver_not_ready(provider: Provid
         };
         assert_eq!(error, OperationError::ReceiverNotReady);
         // Either end may time out first. That end reports the error to the other, so the server's
-        // end always closes.
+        // end closes in both cases.
         server.closed().await;
         assert_eq!(
             server.error(),

@@ -1,5 +1,5 @@
-//! Tests of verbs connections: how many host resources they use, how they use multiple devices, and
-//! what happens when a listener's device is removed.
+//! Tests of connections over RDMA verbs: how many file descriptors they use, how they use multiple
+//! devices, and what happens when a listener's device is removed.
 
 mod verbs {
     use crate::common::{

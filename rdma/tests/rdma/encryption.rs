@@ -1,4 +1,4 @@
-//! Tests of fabric encryption: what a man in the middle can read on TCP, and how a connection
+//! Tests of connection encryption: what a man in the middle can read on TCP, and how a connection
 //! reacts to tampering.
 
 use crate::common::{
@@ -17,11 +17,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Bytes that the initiator sends before its first TLS record: the first handshake message (48),
-/// the proof that it knows the cluster key (32), and the `Setup` message (128).
+/// Bytes that the client sends before its first TLS record: the first handshake message (48), the
+/// proof that it knows the cluster key (32), and the `Setup` message (128).
 const PREAMBLE_BYTES: usize = 48 + 32 + 128;
-/// Offset of the initiator's `EncryptionOffer` byte, which is part of the `Setup` message, within
-/// the first `PREAMBLE_BYTES` bytes.
+/// Offset of the client's `EncryptionOffer` byte in the preamble. The byte is part of the `Setup`
+/// message.
 const ENCRYPTION_OFFER_OFFSET: usize = 48 + 32 + 59;
 
 fn open_tcp_domain(key: &ClusterKey, encryption: WireEncryption) -> Domain {
@@ -209,7 +209,8 @@ async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAd
             (client_end.into_split(), server_end.into_split());
         tokio::spawn(async move { tokio::io::copy(&mut server_reader, &mut client_writer).await });
         let mut preamble = [0; PREAMBLE_BYTES];
-        // Forward in two steps, since the client waits for a response in between.
+        // Forward the preamble in two steps, because the client waits for a response after its
+        // first handshake message (48 bytes).
         for range in [0..48, 48..PREAMBLE_BYTES] {
             client_reader
                 .read_exact(&mut preamble[range.clone()])
@@ -324,8 +325,9 @@ async fn downgrade_to_plaintext_by_a_proxy_fails_the_handshake() {
     assert!(!matches!(error, ConnectError::Rejected), "{error}");
 }
 
-/// On providers with direct memory access (shm and verbs), a WRITE leaves ciphertext in the
-/// receiver's memory. The receiver decrypts it when it seals (revokes) the grant.
+/// On providers with direct memory access (shared memory and RDMA verbs), a WRITE leaves ciphertext
+/// in the receiver's memory. The receiver decrypts it when it *seals* the grant, that is, when it
+/// revokes the sender's write access.
 async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
     let open_domain = |encryption| {
@@ -407,7 +409,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
         Ok(Received::Message(longest_message))
     );
 
-    // A buffer that has clones cannot be sent without a copy, because encryption overwrites it.
+    // Encryption overwrites the source buffer, so a buffer that has clones cannot be sent in place.
     // Read grants are rejected, because they would expose plain text.
     let shared_buffer = frozen_buffer(&client, b"shared");
     assert!(

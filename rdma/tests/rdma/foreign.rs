@@ -1,5 +1,6 @@
-//! Tests of `ForeignDomain`, whose queue pairs are connected without the RDMA connection manager:
-//! transfers, rejected accesses and resource cleanup.
+//! Tests of `ForeignDomain`, which serves third-party RDMA clients through queue pairs that are
+//! connected without the RDMA connection manager. They cover transfers, rejected accesses and
+//! resource cleanup.
 // Without the verbs feature, the values dropped here hold no resources.
 #![allow(clippy::drop_non_drop)]
 
@@ -200,7 +201,8 @@ mod verbs {
             assert_eq!((immediate.value, immediate.bytes), (0xdead_beef, 5000));
             let remote_address = exposed_memory.remote_address();
             assert!(exposed_memory.revoke().unwrap()[..] == data);
-            // The memory is no longer accessible, although the connection is still up.
+            // After `revoke`, the client can no longer write to the memory, although the connection
+            // is still up.
             assert!(!write_only_server_pair.is_broken());
             let late_write_result = write(
                 &client_pair,
@@ -400,8 +402,8 @@ mod verbs {
         .await;
     }
 
-    /// On a software RDMA device such as rxe, large writes are posted from a separate thread, so
-    /// the caller can cancel one while it is still being posted.
+    /// On a software RDMA device such as Soft-RoCE, large writes are posted from a separate thread.
+    /// The caller can therefore cancel one while it is still being posted.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn cancelling_a_write_during_posting_closes_the_queue_pair() {

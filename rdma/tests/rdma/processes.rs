@@ -1,7 +1,8 @@
-//! Tests of the fabric between real processes, with peers that are killed, or paused and later
+//! Tests of connections between real processes, with peers that are killed, or paused and later
 //! resumed.
 //!
-//! The peer is a second instance of this test binary, started with `TENFOUR_FABRIC_PEER` set.
+//! The peer is a second instance of this test binary, started with `TENFOUR_FABRIC_PEER` set. A
+//! *grant* lets the other process read or write one range of a buffer.
 
 use crate::common::{
     self, LONG_TTL, endpoint, eventually, frozen_buffer, open, pseudorandom_bytes, repetitions,
@@ -222,8 +223,8 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
     parent.signal_peer(rustix::process::Signal::KILL);
     let killed_at = Instant::now();
     let last_result = with_step_timeout(write_burst).await.unwrap();
-    // The kernel may release the killed process's memory before destroying its queue pair. In
-    // between, the queue pair rejects incoming writes.
+    // On verbs, the kernel may release the killed process's memory before it destroys the process's
+    // queue pair. In between, the queue pair rejects incoming writes.
     let verbs_only_error = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
     let error = last_result.unwrap_err();
     assert!(
@@ -354,7 +355,6 @@ async fn verbs_write_to_a_paused_peer_succeeds_but_sends_fail() {
     parent.wait_for_memory_release().await;
 }
 
-/// Closing a connection releases its file descriptors and memory mappings.
 async fn closed_connections_leak_no_fds_or_mappings(provider: Provider) {
     let count_open_files = || std::fs::read_dir("/proc/self/fd").unwrap().count();
     let count_mappings = || {

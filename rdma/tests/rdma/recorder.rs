@@ -16,7 +16,6 @@ pub struct RecordingProxy {
 }
 
 impl RecordingProxy {
-    /// Starts a proxy that forwards to `upstream`.
     pub async fn start(upstream: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let recorder = Self {
@@ -52,7 +51,7 @@ impl RecordingProxy {
             "the payload should have passed through the recording proxy"
         );
         let chunks: HashSet<&[u8]> = payload.chunks_exact(8).collect();
-        // Check the first 3 bytes in a lookup table, so that most positions need no hash lookup.
+        // Look up each window's first 3 bytes in a table, so that most windows need no hash lookup.
         let prefix_index =
             |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
         let mut is_payload_prefix = vec![false; 1 << 24];

@@ -1,4 +1,5 @@
-//! Tests of a domain with several providers, whose connections share one pool.
+//! Tests of a `Domain` with several providers (shared memory, TCP, RDMA verbs), whose connections
+//! share one buffer pool.
 
 use crate::common::{
     self, LONG_TTL, POOL_BYTES, endpoint, frozen_buffer, pseudorandom_bytes, tunables,
@@ -82,8 +83,8 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
             assert_eq!(&grant.seal().await[..], &data[..]);
             connections.push((client_end, server_end));
         }
-        // A grant is valid only on the connection that issued it, even if another connection uses
-        // the same pool.
+        // A grant (permission to access a buffer) is valid only on the connection that issued it,
+        // even if another connection uses the same pool.
         let [(_, shm_server_end), (tcp_client_end, _), ..] = &connections[..] else {
             panic!("expected at least two connections")
         };

@@ -18,11 +18,11 @@ pub struct ListQuery {
     pub delimiter: Option<String>,
     /// The listing starts after this key, and skips all of the key's versions.
     pub after: Option<String>,
-    /// The previous page's [`Listing::continuation`], which takes precedence over `after`.
+    /// The previous page's [`Listing::continuation`]. If it is not empty, `after` is ignored.
     pub continuation: Vec<(&'static str, String)>,
     pub limit: u32,
-    /// Sends `IMPORT_HEADER`. If the remote is a tenfour cluster, it then rejects the listing if
-    /// its own bucket is still being imported.
+    /// Whether to send `IMPORT_HEADER`. A remote tenfour cluster rejects a listing with this header
+    /// while it is itself still importing the listed bucket.
     pub is_for_import: bool,
 }
 
@@ -129,7 +129,7 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<Listing> {
     };
     let entries = elements_with_any_name(xml, ["Contents", "Version", "DeleteMarker"]);
     let mut versions: Vec<ListedVersion> = entries.map(parse_version).collect::<Option<_>>()?;
-    // Some stores list all delete markers after all versions.
+    // Sort, because some stores list all delete markers after all versions.
     let newest_first_key =
         |version: &ListedVersion| (!version.is_latest, Reverse(version.modified_ms));
     versions.sort_by(|a, b| {

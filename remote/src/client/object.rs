@@ -51,8 +51,8 @@ impl ObjectHead {
                 headers.0.push(header);
             }
         }
-        // Validate first, because `attributes::split` silently drops retention headers that it
-        // cannot parse.
+        // Validate first, because `attributes::split_attributes` silently drops retention headers
+        // that it cannot parse.
         attributes::parse_attributes(&headers)
             .map_err(|error| invalid_response(error.message()))?;
         let (headers, attributes) = attributes::split_attributes(headers);
@@ -86,7 +86,7 @@ fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
 }
 
 impl RemoteClient {
-    /// Returns the tags of a version, or of the current object.
+    /// Fetches the tags of the given version, or of the current version if `version_id` is `None`.
     pub async fn tags(
         &self,
         bucket: &str,

@@ -1,4 +1,7 @@
-//! Starts and ends imports, and stores their progress.
+//! Starts and ends bucket imports, and stores their progress.
+//!
+//! An import tombstone marks a key that was deleted locally, so that the key is not copied from the
+//! source again.
 
 use super::copy::JOB_HEADER;
 use super::{CleanupAccess, Import};
@@ -15,19 +18,20 @@ use tenfour_ops::{Backend, OpError, now_ms, upload};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, ObjectKey};
 
-/// Maximum number of attempts to remove tombstones while the configuration keeps changing.
+/// Maximum number of attempts to remove tombstones. Each concurrent change to the cluster
+/// configuration forces another attempt.
 const CLEAR_ATTEMPTS_MAX: usize = 100;
-/// Age at which the multipart upload of a copy that a client's request triggered counts as
-/// abandoned.
+/// A client's request can trigger a copy from the source. If that copy's multipart upload reaches
+/// this age, it counts as abandoned.
 const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Selects which of the import's multipart uploads to abort.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum UploadSelection {
     All,
-    /// The uploads left by earlier runs of the background job, and any older than
-    /// `ABANDONED_AFTER_MS`. The others were triggered by client requests, and may still be in
-    /// progress on another gateway.
+    /// The uploads left by earlier runs of the background job, and any upload older than
+    /// `ABANDONED_AFTER_MS`. The remaining uploads were triggered by client requests, and may still
+    /// be in progress on another gateway.
     Abandoned,
 }
 
@@ -95,7 +99,8 @@ async fn set_document(
         .map(drop)
 }
 
-/// Removes the tombstones of a bucket that is detached from its source, and stops adding new ones.
+/// Stops deletions from leaving tombstones, and removes the existing ones. Call it only after the
+/// bucket's import has ended.
 pub async fn disable_tombstones(
     backend: &dyn Backend,
     metadata: &Metadata,
@@ -135,8 +140,9 @@ pub async fn clear_tombstones(metadata: &Metadata, bucket: BucketId) -> Result<(
 }
 
 impl Import {
-    /// Starts the import, or changes the settings of the running one. A new `pass` value makes the
-    /// job start over. The settings are in effect on every gateway when this returns.
+    /// Starts the import, or changes the settings of the running one. If `settings.pass` changes,
+    /// the background job restarts its scan of the source. The settings are in effect on every
+    /// gateway when this returns.
     pub async fn start(&self) -> Result<(), OpError> {
         let (backend, bucket) = (&*self.backend, self.bucket.id);
         // A crash may have left the tombstones of a finished import.
@@ -147,14 +153,14 @@ impl Import {
     }
 
     /// Ends the import, so that the bucket no longer uses the source, and aborts the import's
-    /// uploads. Deletions still leave tombstones, so that a later import does not restore deleted
-    /// keys, until [`disable_tombstones`] is called.
+    /// uploads. Deletions keep leaving tombstones until [`disable_tombstones`] is called. The
+    /// tombstones stop a later import from restoring deleted keys.
     pub async fn detach(&self) -> Result<(), OpError> {
         set_document(&*self.backend, self.bucket.id, IMPORT_DOCUMENT, None).await?;
         self.abort_uploads(UploadSelection::All).await
     }
 
-    /// Returns the progress of the current pass.
+    /// Returns the progress of the current pass (one full scan of the source).
     pub async fn progress(&self) -> Result<ImportProgress, OpError> {
         let (progress, pass) = (
             load_progress(&self.metadata, self.bucket.id).await?,
@@ -168,8 +174,8 @@ impl Import {
             }))
     }
 
-    /// Aborts the multipart uploads of interrupted copies. Unlike clients' uploads, their headers
-    /// carry an imported version id.
+    /// Aborts the multipart uploads that interrupted copies from the source left behind. Their
+    /// headers carry an imported version id, which distinguishes them from clients' uploads.
     pub(super) async fn abort_uploads(&self, selection: UploadSelection) -> Result<(), OpError> {
         for group in self.metadata.index_groups() {
             let mut after = None;

@@ -1,10 +1,11 @@
-//! Copies one version from the source, and verifies it before it is committed.
+//! Copies one object version from an import's source (the remote bucket), and verifies the data
+//! before committing it.
 //!
-//! A multipart object is copied one part at a time, so that it keeps its part boundaries and its
-//! ETag can be recomputed. A crash leaves an upload behind, which `Import::abort_uploads` removes.
+//! A multipart object is copied part by part, so that it keeps its part boundaries and its ETag can
+//! be recomputed. A crash leaves a multipart upload behind, which `Import::abort_uploads` removes.
 //!
-//! If the source has neither a checksum nor an MD5 for the object, it is read a second time, and
-//! both reads must have the same checksum.
+//! If the source has neither a checksum nor an MD5 for the object, the object is read a second
+//! time. Both reads must have the same checksum.
 
 use super::history::SourceVersion;
 use super::pace::Pace;
@@ -89,7 +90,7 @@ impl SourceObject<'_> {
         }
     }
 
-    /// Fetches the object's tags into `head`, if the GET response had a nonzero tag count.
+    /// Fetches the object's tags into `head`, if `head.has_tags` is set.
     pub(super) async fn fetch_tags_if_any(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
         if head.has_tags {
             let (bucket, version_id) = (&self.import.settings.bucket, self.version_id());
@@ -113,7 +114,8 @@ impl SourceObject<'_> {
             }
             Some(part_count) if self.can_read_parts(part_count).await? => {
                 match self.copy_parts(part_count, &[], pace).await {
-                    // MinIO cannot serve every part by number if the upload skipped some numbers.
+                    // MinIO cannot serve every part by number if the original upload skipped some
+                    // part numbers. Fall back to byte ranges.
                     Err(ImportError::Source(error)) if error.status() == Some(416) => {
                         let ranges = self.part_ranges(part_count).await?;
                         self.copy_parts(part_count, &ranges, pace).await
@@ -132,7 +134,8 @@ impl SourceObject<'_> {
     }
 
     /// Whether the source can return the object's parts individually. Some stores ignore
-    /// `partNumber`, and some keep a multipart ETag on a copy that has no parts.
+    /// `partNumber`. Others keep the multipart ETag after CopyObject, although the new object has
+    /// no parts.
     async fn can_read_parts(&self, part_count: u32) -> Result<bool, RemoteError> {
         if part_count == 1 || part_count > PARTS_MAX {
             return Ok(part_count == 1);
@@ -145,7 +148,7 @@ impl SourceObject<'_> {
         Ok(content_length(&response)? < self.version.size)
     }
 
-    /// Returns the `Range` header of each part, from GetObjectAttributes.
+    /// Calls GetObjectAttributes, and returns a `Range` header value for each part.
     async fn part_ranges(&self, part_count: u32) -> Result<Vec<String>, RemoteError> {
         let request = self
             .request(Method::GET)
@@ -187,8 +190,9 @@ impl SourceObject<'_> {
         }
     }
 
-    /// Returns the headers to store with the copy, and the encryption to apply to it. The headers
-    /// include all attributes and the version's identity.
+    /// Returns the headers to store with the local object, and the encryption to apply to its data.
+    /// The headers include the object's attributes, and its version id and timestamps at the
+    /// source.
     async fn prepare_headers_and_encryption(
         &self,
         head: &ObjectHead,
@@ -258,7 +262,8 @@ impl SourceObject<'_> {
         })
     }
 
-    /// Reads the parts by these `Range` headers or, if there are none, by their numbers.
+    /// Copies the object as a multipart upload. `ranges` holds the `Range` header of each part; if
+    /// it is empty, the parts are requested by number.
     async fn copy_parts(
         &self,
         part_count: u32,
@@ -355,8 +360,8 @@ impl SourceObject<'_> {
         ))
     }
 
-    /// Verifies the whole object's computed digests against the source's. If the source has none
-    /// that can be compared, reads the object a second time instead. Returns the ETag and the
+    /// Verifies the whole object's computed ETag and checksums against the source's. If the source
+    /// has no comparable value, reads the object a second time instead. Returns the ETag and the
     /// checksums to store.
     async fn verify(
         &self,
@@ -485,7 +490,8 @@ impl Import {
     }
 }
 
-/// Returns the object's metadata and attributes as headers, if this cluster can store them.
+/// Returns the object's metadata and attributes as headers. Fails if this cluster cannot store
+/// them.
 pub(super) fn validated_headers(head: &ObjectHead) -> Result<Headers, ImportError> {
     let headers = attributes::join(head.headers.clone(), &head.attributes);
     if headers.bytes() > HEADERS_BYTES_MAX {
@@ -535,8 +541,8 @@ struct ExpectedDigests {
 }
 
 impl ExpectedDigests {
-    /// Returns the checksums to compute. If the source reports none, returns the default for a PUT,
-    /// CRC-64/NVME.
+    /// Returns the checksum algorithms to compute: those that the source reports. If it reports
+    /// none, returns CRC-64/NVME, the default for a PUT.
     fn checksum_kinds(&self) -> Vec<ChecksumKind> {
         match self.checksums.is_empty() {
             true => vec![ChecksumKind::Crc64Nvme],
@@ -549,8 +555,8 @@ impl ExpectedDigests {
     }
 
     /// Compares the computed ETag and checksums with the source's, and fails on a mismatch. Returns
-    /// the checksums to store, and whether the data was verified; `false` means that the source had
-    /// no digest that could be compared.
+    /// `(checksums to store, is_verified)`. The data is unverified if the source has no comparable
+    /// ETag or checksum.
     fn compare(
         &self,
         etag: ETag,
@@ -595,7 +601,8 @@ struct Download<'a> {
     chunk: Bytes,
     hashers: Option<Hashers>,
     pace: &'a Pace,
-    /// `None` for a part, because parts are verified together when the upload is completed.
+    /// The source object and the digests to check at the end of the body. `None` for a part,
+    /// because parts are verified together when the upload is completed.
     verification: Option<(&'a SourceObject<'a>, ExpectedDigests)>,
     /// The actual cause of a failure. The PUT sees only `SourceError::Truncated`.
     error: Option<ImportError>,

@@ -1,15 +1,16 @@
-//! Lists the source bucket key by key, and assigns each version its local version id.
+//! Lists an import's source bucket key by key, and assigns each version its local version id. A
+//! key's history is the list of all its versions and delete markers.
 
 use super::{Import, ImportError};
 use crate::client::{ListQuery, ListedVersion, Listing, RemoteError};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{ETag, ForeignId, ObjectKey, VersionId};
 
-/// Number of low bits in an imported version's `order` (its sort position) that distinguish
-/// versions with the same millisecond timestamp. The timestamp fills the remaining bits.
+/// An imported version sorts by its `order`, whose high bits are its timestamp in milliseconds.
+/// This many low bits distinguish versions with the same timestamp.
 const TIE_BREAK_BITS: u32 = 16;
-/// Size of the first listing page when one key is looked up. It is small, because entries for other
-/// keys are discarded.
+/// Size of the first listing page when one key is looked up. The page is small, because any entries
+/// that belong to other keys are discarded.
 const FIRST_PAGE_ENTRIES: u32 = 8;
 /// Maximum number of versions per key. A key's whole history is held in memory.
 const VERSIONS_PER_KEY_MAX: usize = 1_000_000;
@@ -34,7 +35,7 @@ pub(super) struct KeyHistory {
 }
 
 impl KeyHistory {
-    /// Derives each version's `order` from its timestamp, so that all gateways compute the same
+    /// Derives each version's `order` from its timestamp. All gateways therefore compute the same
     /// value, and a version written to the source later sorts as newer than those already copied.
     /// Versions with equal timestamps are numbered from the oldest, so that adding a version never
     /// changes the `order` of an older one.
@@ -87,7 +88,7 @@ impl KeyHistory {
     }
 }
 
-/// Keys with their complete histories, and common prefixes.
+/// One page of a source listing. Every key on the page has its complete history.
 #[derive(Default)]
 pub(super) struct SourcePage {
     pub(super) histories: Vec<KeyHistory>,
@@ -113,9 +114,10 @@ pub(super) struct SourceScan<'a> {
     query: ListQuery,
     /// The queries that follow `query`; see [`split_at_directories`].
     later_queries: std::vec::IntoIter<ListQuery>,
-    /// Keys and prefixes up to this one are skipped.
+    /// Keys and prefixes up to and including this one are skipped.
     after: Option<String>,
-    /// Versions of the last key seen, which may continue on the next page.
+    /// Versions of the last key seen. They are held back, because the next page may have more
+    /// versions of that key.
     pending_versions: Vec<ListedVersion>,
 }
 
@@ -190,7 +192,8 @@ impl<'a> SourceScan<'a> {
                 continue;
             }
             if is_query_done {
-                // The next query's marker may precede this query's last keys.
+                // The next query may start before this query's last keys. Skip the keys that were
+                // already returned.
                 self.after = last_entry.cloned();
             }
             let mut page = SourcePage {
@@ -212,8 +215,8 @@ impl<'a> SourceScan<'a> {
 
 impl Import {
     /// Returns one key's history, which is empty if the source does not have the key. S3 cannot
-    /// list a single key, so this lists with the key as the prefix: the key's own versions come
-    /// first.
+    /// list a single key, so this uses the key as the listing prefix. The key's own versions then
+    /// come first.
     pub(super) async fn fetch_source_history(
         &self,
         key: &ObjectKey,
@@ -266,12 +269,12 @@ impl Import {
         if is_invalid_minio_name(&result)
             && let Some(marker) = query.after.take()
         {
-            // Start earlier; the caller skips the extra keys.
+            // Retry from an earlier marker that MinIO accepts. The caller skips the extra keys.
             let marker = before_dot_component(&marker);
             query.after = (marker.len() > query.prefix.len()).then(|| marker.to_owned());
             result = client.list(bucket, &query).await;
         }
-        // MinIO cannot store such names, so it has no keys under them.
+        // MinIO rejects only prefixes that it cannot store, so it has no keys under this one.
         if is_invalid_minio_name(&result) && !query.prefix.is_empty() {
             return Ok(Listing::default());
         }
@@ -279,12 +282,15 @@ impl Import {
     }
 }
 
-/// Splits a recursive listing into consecutive queries whose markers have no slash after their
-/// prefix. Returns the first query, and the others in order.
+/// Works around a MinIO bug by splitting a recursive listing into consecutive queries. In each
+/// query, the start marker has no slash after the prefix. Returns the first query, and the others
+/// in order.
 ///
-/// For the marker `logs/5`, MinIO counts keys such as `logs-old/1` against the page size although
-/// they precede the marker, and then silently omits as many later keys. So this lists the rest of
-/// `logs/`, then the prefix `logs0` (`0` follows `/`), and then whatever follows that prefix.
+/// The bug: with the start marker `logs/5`, MinIO counts keys such as `logs-old/1` against the page
+/// size, although they precede the marker. It then silently omits that many later keys.
+///
+/// For that marker, the queries list the rest of `logs/`, then the prefix `logs0` (`0` follows `/`
+/// in ASCII), and then all keys after that prefix.
 fn split_at_directories(query: ListQuery) -> (ListQuery, Vec<ListQuery>) {
     let marker = match &query.after {
         Some(marker) if query.delimiter.is_none() && marker.starts_with(&query.prefix) => marker,

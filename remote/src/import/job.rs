@@ -1,8 +1,10 @@
-//! The background copy: one pass over the source in key order, with checkpoints.
+//! The background job of an import. It makes one pass over the source bucket in key order, copies
+//! each key, and checkpoints its progress.
 //!
 //! Keys are copied concurrently, but their results are added to the progress in key order, so a
-//! checkpoint covers only keys that are done. Copies are idempotent, so it is harmless if a gateway
-//! copies the keys after the last checkpoint again, or if two gateways briefly both run the job.
+//! checkpoint covers only keys that are done. Copying is idempotent. It is therefore harmless if a
+//! gateway repeats the work done since the last checkpoint, or if two gateways briefly both run the
+//! job.
 
 use super::control::{UploadSelection, record_progress};
 use super::history::{KeyHistory, SourceScan};
@@ -24,7 +26,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 const RATE_SMOOTHING: f64 = 0.2;
 /// Maximum number of keys that may be started ahead of the oldest unfinished key.
 const WINDOW_KEYS: usize = 4096;
-/// Pauses before the retries of a key.
+/// Delay before each retry of a key that failed to copy.
 const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_millis(200),
     Duration::from_secs(1),
@@ -33,7 +35,7 @@ const RETRY_DELAYS: [Duration; 3] = [
 /// Maximum number of failed keys listed in the import's progress. All failures are logged.
 const LISTED_FAILURES_MAX: usize = 20;
 
-/// The result for one key.
+/// The result of copying one key.
 #[derive(Default)]
 struct KeyReport {
     key: String,
@@ -53,8 +55,8 @@ impl Drop for KeyTask {
 }
 
 impl Import {
-    /// Continues the current pass until it is done. An outage of the source or of this cluster is
-    /// recorded in the progress and returned; the caller tries again later.
+    /// Continues the current pass until it is done. If the source or this cluster has an outage,
+    /// records the error in the progress and returns it. The caller then tries again later.
     pub async fn run_job(&self) -> Result<(), ImportError> {
         let progress = self.progress().await?;
         if progress.copied.is_done {
@@ -79,7 +81,8 @@ impl Import {
             .unwrap_or_default();
         if result.is_ok() {
             progress.copied.is_done = true;
-            // A higher count is kept, so that the status shows that versions disappeared.
+            // If more versions were counted than copied, keep the higher count. The import status
+            // then shows that versions disappeared from the source during the pass.
             let counted_versions = progress.counted.versions.max(progress.copied.versions);
             progress.counted = ImportScan {
                 versions: counted_versions,
@@ -228,9 +231,9 @@ impl Import {
         }
     }
 
-    /// Copies a key, with retries. If the retries fail although the source and this cluster are
-    /// available, the key is reported as failed in the `KeyReport`. An error that would affect
-    /// every key is returned instead, and interrupts the pass.
+    /// Copies a key, with retries. If only this key keeps failing, the `KeyReport` holds the
+    /// failure and the pass continues. An error that would affect every key, such as an outage, is
+    /// returned instead and interrupts the pass.
     async fn copy_key(
         &self,
         mut history: KeyHistory,
@@ -289,11 +292,12 @@ impl Import {
 }
 
 /// Whether an error comes from the state of the cluster or the bucket, such as an outage, a quota
-/// or a missing encryption key. Skipping the key would not help, since the next key would fail too.
+/// or a missing encryption key. Skipping the object would not help, since the next one would fail
+/// too.
 ///
-/// `Metadata` errors do not count, because they include rejections of a single key's command. An
-/// outage of the metadata service still interrupts the pass: it fails the `key_state` query after
-/// each attempt, or the next checkpoint.
+/// `Metadata` errors do not count, because they include rejections that affect only one object. An
+/// outage of the metadata service still interrupts the pass, because it also fails the next
+/// checkpoint, or the `key_state` query that follows each attempt.
 fn affects_all_keys(error: &OpError) -> bool {
     let is_metadata_error = matches!(
         error,

@@ -1,8 +1,8 @@
 //! Merges the source bucket's listing with the local listing during an import.
 //!
 //! The order of the reads matters: first the source page, then the import state of its keys, then
-//! the local page. If a source key is omitted because it has already been imported, the local page
-//! is then guaranteed to include it.
+//! the local page. This order guarantees that a source key that is omitted as already imported
+//! appears in the local page.
 
 use super::history::{KeyHistory, SourceScan, SourceVersion};
 use super::{Import, ImportError};
@@ -17,8 +17,8 @@ use tenfour_types::{
     Attributes, CommandId, ConfigVersion, ETag, LeaseId, ObjectKey, VersionId, VersionRef,
 };
 
-/// After reading this many source pages, a listing returns its entries even if its page is not
-/// full.
+/// After reading this many source pages, a listing responds with the entries that it has, even if
+/// they are fewer than the client asked for.
 const SOURCE_PAGES_PER_RESPONSE_MAX: usize = 4;
 /// A listing fails after reading this many source pages that contain only locally deleted keys.
 const EMPTY_PAGES_MAX: usize = 1000;
@@ -36,7 +36,8 @@ trait Entry: Clone + Send + Sync {
     /// Returns the entry's sort position: its key or common prefix, and its version id.
     fn position(&self) -> (&str, VersionId);
     fn prefix(prefix: String) -> Self;
-    /// Returns the entries for a source key that have not been deleted or replaced locally.
+    /// Returns the listing entries for a source key's versions. Omits versions that were deleted or
+    /// replaced locally.
     fn from_source(history: &KeyHistory, state: ImportedKey) -> Vec<Self>;
     async fn list_local(
         import: &Import,
@@ -276,7 +277,8 @@ impl Import {
         ))
     }
 
-    /// Whether a listing of this prefix would have any entry.
+    /// Whether a listing of this prefix would have any entry. Assumes so if
+    /// `PREFIX_PROBE_PAGES_MAX` source pages do not settle it.
     async fn has_live_key<E: Entry>(&self, prefix: &str) -> Result<bool, ImportError> {
         let query = ListQuery {
             with_versions: E::HAS_VERSIONS,

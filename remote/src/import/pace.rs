@@ -1,4 +1,4 @@
-//! Limits the bandwidth and the memory that copies use.
+//! Limits the bandwidth and the memory that an import uses to copy objects from its source.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,20 +6,21 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
-/// Gateway buffer memory that the transfers of one job may hold, in MiB. The rest is left for
-/// client requests.
+/// Gateway buffer memory that the transfers of one import job may hold, in MiB. The gateway's other
+/// buffers are left for client requests.
 const MEMORY_BUDGET_MIB: usize = 128;
-/// The most that one transfer is charged against the memory budget, however large it is: about one
-/// stripe with its parity.
+/// Maximum charge against the memory budget for one transfer, however large the object is. It is
+/// about one stripe with its parity.
 const TRANSFER_MIB_MAX: u64 = 16;
 /// How long unused bandwidth accumulates for a burst.
 const BURST: Duration = Duration::from_millis(100);
-/// How often a rate-limited transfer counts its progress.
+/// How often a rate-limited transfer updates `received_bytes`.
 const STEPS_PER_SECOND: u64 = 10;
 
 pub(super) struct Pace {
     bytes_per_second: Option<u64>,
-    /// The time at which the bytes received so far will have been paid for at the rate limit.
+    /// The time at which the bytes received so far would have finished arriving at the rate limit.
+    /// Transfers sleep until then.
     due_at: Mutex<Instant>,
     memory_mib_permits: Semaphore,
     received_bytes: AtomicU64,
@@ -48,7 +49,7 @@ impl Pace {
             .ok()
     }
 
-    /// Like `throttle`, and counts the bytes as progress.
+    /// Like `throttle`, but also adds the bytes to `received_bytes`.
     pub(super) async fn throttle_and_count(&self, bytes: usize) {
         // At a low limit, one chunk may take minutes. Count it in steps, so that the reported rate
         // is steady.
@@ -65,8 +66,8 @@ impl Pace {
         }
     }
 
-    /// Charges bytes that were just received to the rate limit, and sleeps until the transfer is
-    /// back within it.
+    /// Accounts for bytes that were just received, and sleeps until the transfer rate is back
+    /// within the limit.
     pub(super) async fn throttle(&self, bytes: usize) {
         if let Some(rate) = self.bytes_per_second {
             let due_at = {

@@ -1,4 +1,5 @@
-//! Pulls a key: copies its missing versions, newest first. Concurrent pulls share each copy.
+//! Pulls a key, that is, copies its missing versions from the import's source, newest first. If
+//! concurrent pulls need the same version, one copies it and the others wait.
 
 use super::copy::SourceObject;
 use super::history::{KeyHistory, SourceVersion};
@@ -11,7 +12,8 @@ use tenfour_types::{ObjectKey, VersionId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// The right to copy a version. Dropping it wakes the pulls that wait for the same version.
+/// The exclusive right to copy a version. Dropping it wakes the pulls that wait for the same
+/// version.
 struct CopyClaim<'a> {
     imports: &'a SharedImportState,
     copy: CopyId,
@@ -79,7 +81,7 @@ impl Import {
     }
 
     /// Starts a pull in the background, unless the key is already being pulled or too many pulls
-    /// are running. The job copies any key that is skipped.
+    /// are running. If the key is skipped here, the background job copies it later.
     pub(super) fn pull_early(&self, history: KeyHistory, state: ImportedKey) {
         let is_running = history.versions.iter().any(|version| {
             let copy = self.copy_id(&history.key, version.id, false);

@@ -1,8 +1,8 @@
-//! Serves reads of versions that have not been imported yet.
+//! Serves reads during a bucket import, for versions that exist only at the import's source.
 //!
 //! A small object is copied first and then read locally, which takes one GET at the source. A
 //! larger object is streamed from the source ("passed through") and copied in the background, so
-//! that the first byte does not wait for the copy.
+//! that the client does not wait for the copy before it gets the first byte.
 
 use super::copy::SourceObject;
 use super::history::SourceVersion;
@@ -24,8 +24,8 @@ const COPY_FIRST_BYTES_MAX: u64 = 1 << 20;
 const COPY_FIRST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Import {
-    /// Serves an authorized read that found nothing locally. Returns `None` if the source has
-    /// nothing more to add, for example because the object has just been copied. The caller must
+    /// Serves an authorized read that found nothing locally. Returns `None` if the local bucket
+    /// decides the result, for example because the object has just been copied. The caller must
     /// then repeat the local lookup.
     pub async fn read(
         &self,
@@ -179,9 +179,9 @@ impl Import {
         })
     }
 
-    /// Serves an authorized query that found nothing locally. If the query is for the parts of an
-    /// object that was streamed from the source, copies the object and repeats the query. Any other
-    /// query finds nothing.
+    /// Serves an authorized metadata query that found nothing locally. If the query asks for the
+    /// parts of an object that was streamed from the source, copies the object and repeats the
+    /// query. For any other query, returns `ObjectParts(None)`.
     pub async fn query_parts(&self, mut query: IndexQuery) -> Result<IndexResponse, OpError> {
         let IndexQuery::ObjectParts {
             key,

@@ -1,5 +1,5 @@
-//! Copies a bucket's settings from the source to this cluster. They are written through this
-//! cluster's S3 API, so that they get the same validation as a client's request.
+//! Copies a bucket's settings from the import's source to this cluster. The settings are written
+//! through this cluster's S3 API, so that they get the same validation as a client's request.
 
 use crate::client::{Method, RemoteClient, RemoteError};
 use base64::Engine as _;
@@ -10,7 +10,7 @@ use tenfour_ops::checksum::{self, Hasher};
 use tenfour_types::xml::{element_text, elements, has_complete_root};
 use tenfour_types::{ChecksumKind, Versioning};
 
-/// A bucket setting.
+/// Describes a bucket setting: how to request it, and how to tell whether it is configured.
 struct Setting {
     subresource: &'static str,
     /// The expected XML root element; empty for JSON. It is checked because a store that does not

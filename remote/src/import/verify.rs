@@ -1,4 +1,5 @@
-//! Compares every version at the source with its copy.
+//! Verifies a bucket import: compares every version at the source (the remote bucket) with the
+//! imported version in this cluster.
 
 use super::attributes::first_differing_attribute;
 use super::copy::SourceObject;
@@ -18,14 +19,14 @@ use tenfour_types::{Headers, ObjectKey, VersionRef};
 
 const CONCURRENT_LOOKUPS: usize = 64;
 const CONCURRENT_READS: usize = 4;
-/// Maximum number of problems listed in a comparison.
+/// Maximum length of `Comparison::problems`, and of `Comparison::warnings`.
 const LISTED_PROBLEMS_MAX: usize = 100;
 
-/// The result of a comparison. Each count includes versions and delete markers.
+/// The result of verifying an import. Each number is a count of versions, including delete markers.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Comparison {
     pub equal: u64,
-    /// Deleted or overwritten by clients of this cluster.
+    /// Versions that clients of this cluster have deleted or overwritten.
     pub changed_by_clients: u64,
     pub missing: u64,
     pub different: u64,
@@ -33,8 +34,8 @@ pub struct Comparison {
     pub only_here: u64,
     /// The first `LISTED_PROBLEMS_MAX` missing or different versions.
     pub problems: Vec<Problem>,
-    /// Versions that differ only in tags or Object Lock settings, and whose key a client has
-    /// changed locally. This is not an error.
+    /// Versions that differ only in tags or Object Lock settings, where a client has changed the
+    /// key locally. These differences are not errors.
     pub different_attributes: u64,
     /// The first `LISTED_PROBLEMS_MAX` of the versions counted in `different_attributes`.
     pub warnings: Vec<Problem>,
@@ -73,8 +74,10 @@ impl Comparison {
 
 impl Import {
     /// Compares each version's id, kind (object or delete marker), size, ETag and modification
-    /// time. If `should_compare_data` is set, also reads both copies, and compares their metadata
-    /// and bytes. Tags and Object Lock settings cost two requests per version, so they are compared
+    /// time. If `should_compare_data` is set, also reads the version from both sides, and compares
+    /// its metadata and bytes.
+    ///
+    /// Tags and Object Lock settings cost two requests per version. They are therefore compared
     /// only if `should_compare_data` is set or the bucket has Object Lock.
     pub async fn verify(
         &self,
@@ -275,7 +278,7 @@ impl Import {
             local_digest.update(&chunk.map_err(OpError::from)?);
         }
         let sorted_headers = |Headers(mut headers): Headers| {
-            // The replication status is not part of the object's metadata.
+            // Ignore headers that are not object metadata, such as the replication status.
             headers.retain(|(name, _)| is_stored(name));
             headers.sort_unstable();
             headers

@@ -1,9 +1,12 @@
-//! Prepares client writes and deletes whose result depends on versions that may not have been
-//! imported yet.
+//! Prepares client writes and deletes during a bucket import. Their result may depend on versions
+//! that exist only at the import's source.
 //!
 //! An unconditional PUT or a new delete marker needs no preparation, because it is newer than any
 //! version that can be imported. Both succeed while the source is down, as does an unconditional
 //! DELETE.
+//!
+//! An import tombstone on a key stops the import from copying that key. A deferred tombstone takes
+//! effect only when a version of the key is deleted permanently.
 
 use super::{Import, ImportError};
 use std::time::Duration;
@@ -13,8 +16,8 @@ use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_ops::{Backend, OpError};
 use tenfour_types::{ObjectKey, VersionRef, Versioning};
 
-/// How long a change waits for the versions that it depends on. It is shorter than the read
-/// timeouts of S3 SDKs.
+/// How long a client's write or delete waits for the versions that it depends on to be imported. It
+/// is shorter than the read timeouts of S3 SDKs.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a command needs before it can be committed to a bucket that is being imported.
@@ -24,8 +27,8 @@ pub enum ImportPrerequisite {
     Absence,
     /// This version must have been imported. `None` means the current version.
     Version(Option<VersionRef>),
-    /// Like `Version`. In addition the key gets a deferred tombstone, which deletes nothing, but
-    /// records that a client has changed the key's tags or Object Lock settings.
+    /// Like `Version`, but the key also gets a deferred tombstone. That tombstone deletes nothing;
+    /// it records that a client has changed the key's tags or Object Lock settings.
     Attributes(Option<VersionRef>),
     /// The key must get a tombstone, so that its versions at the source are never imported.
     Tombstone,
@@ -76,8 +79,9 @@ impl ImportPrerequisite {
     }
 
     /// Adds the tombstone that the command needs, if any. `authorizer` must check the client's
-    /// permissions, because a tombstone in effect deletes a key that has not been imported yet. A
-    /// crash between this and the command leaves the key either deleted or with all its versions.
+    /// permissions, because a tombstone in effect deletes a key that has not been imported yet. If
+    /// the gateway crashes before it commits the command, the key is either deleted or keeps all
+    /// its versions.
     pub async fn add_tombstone(
         self,
         backend: &dyn Backend,
@@ -102,7 +106,7 @@ impl ImportPrerequisite {
 }
 
 impl Import {
-    /// Fetches from the source what a command depends on. The caller must then call
+    /// Checks or imports whatever a command needs from the source. The caller must then call
     /// [`ImportPrerequisite::add_tombstone`] before it commits the command.
     pub async fn prepare(
         &self,

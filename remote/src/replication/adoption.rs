@@ -1,7 +1,10 @@
-//! Checks whether a version at the destination is the replica that an interrupted attempt created,
-//! so that it can be adopted instead of sent again. This is needed for stores that assign their own
-//! version ids. The key's newest version there may instead be the replica of another version, sent
-//! in the meantime. Adopting that one would leave the task's version unreplicated.
+//! Checks whether a version at the destination is the replica that an interrupted replication
+//! attempt created. If so, it is adopted, that is, recorded as the replica instead of being sent
+//! again.
+//!
+//! The check is needed for stores that assign their own version ids. The key's newest version in
+//! such a store may be the replica of another version, sent in the meantime. Adopting it would
+//! leave the task's version unreplicated.
 
 use super::destination::DestinationBucket;
 use super::failure::ReplicationFailure;
@@ -12,7 +15,8 @@ use tenfour_metadata_client::api::index::replication::Task;
 use tenfour_ops::headers::USER_METADATA_PREFIX;
 use tenfour_types::{Headers, Manifest};
 
-/// Whether `candidate` has the data and the metadata of the version that `manifest` describes.
+/// Whether `candidate`, a version at the destination, has the same data and user metadata as the
+/// local version that `manifest` describes.
 pub(super) async fn is_replica(
     source: &Source,
     target: &DestinationBucket,

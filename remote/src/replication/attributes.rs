@@ -20,7 +20,8 @@ pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
     retention.filter(|retention| retention.until_ms > now_ms() + RETENTION_MARGIN_MS)
 }
 
-/// Changes the attributes of the replica `version_id`, described by `replica`, to `desired`.
+/// Updates the replica `version_id` at the destination, so that it has the `desired` attributes.
+/// `replica` is its current metadata.
 pub(super) async fn update(
     target: &DestinationBucket,
     (key, version_id): (&str, &str),
@@ -53,8 +54,8 @@ pub(super) async fn update(
     );
     // Some stores keep only whole seconds.
     let truncate_to_seconds = |retention: Retention| (retention.mode, retention.until_ms / 1000);
-    // A store other than tenfour applies its bucket's default retention to replicas. Do not remove
-    // that retention.
+    // A store other than tenfour applies its bucket's default retention to replicas. Keep that
+    // retention if the original has none.
     let should_keep_default_retention = new_retention.is_none() && !target.keeps_identity();
     if old_retention.map(truncate_to_seconds) == new_retention.map(truncate_to_seconds)
         || should_keep_default_retention

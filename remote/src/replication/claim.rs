@@ -1,6 +1,6 @@
-//! A claim is a gateway's temporary, exclusive right to send a version. It also records what
-//! another gateway needs to take over if this one is killed: the destination's newest version id
-//! before the attempt, and the multipart upload id.
+//! A claim is a gateway's temporary, exclusive right to replicate a version. It also records what
+//! another gateway needs in order to take over if this one is killed: the multipart upload id, and
+//! the id of the key's newest version at the destination before the attempt.
 
 use super::failure::ReplicationFailure;
 use super::source::Source;
@@ -19,12 +19,13 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 pub(super) struct Claim<'a> {
     source: &'a Source,
     task: &'a Task,
-    /// Locked while a change is committed, so that changes apply in order.
+    /// The claim as recorded in the task. Locked while a change to it is committed, so that changes
+    /// apply in order.
     attempt: Mutex<Attempt>,
 }
 
-/// Keeps this gateway's other lanes from working on a key; a `Claim` excludes only other gateways.
-/// Two lanes can have the same key while a metadata group splits.
+/// Keeps this gateway's other queue workers from working on a key; a `Claim` excludes only other
+/// gateways. While a metadata group splits, two workers can have tasks for the same key.
 pub(super) struct KeyLock<'a> {
     source: &'a Source,
     key: (BucketId, ObjectKey),
@@ -47,7 +48,7 @@ impl Drop for KeyLock<'_> {
 }
 
 impl<'a> Claim<'a> {
-    /// Fails while another gateway's claim on the task lasts.
+    /// Fails if another gateway holds an unexpired claim on the task.
     pub(super) fn check_available(source: &Source, task: &Task) -> Result<(), ReplicationFailure> {
         match &task.attempt {
             Some(attempt)
@@ -86,12 +87,13 @@ impl<'a> Claim<'a> {
         })
     }
 
-    /// Records the multipart upload, so that the next attempt can abort it.
+    /// Records the multipart upload id in the claim, so that the next attempt can abort the upload.
     pub(super) async fn set_upload(&self, upload_id: &str) -> Result<(), ReplicationFailure> {
         self.renew(Some(upload_id)).await
     }
 
-    /// Renews the claim until that fails, and returns why. The transfer must then stop.
+    /// Renews the claim periodically, and returns only when a renewal fails. The caller must then
+    /// stop sending the version.
     pub(super) async fn keep(&self) -> ReplicationFailure {
         loop {
             sleep(RENEWAL_INTERVAL.scaled()).await;

@@ -1,4 +1,5 @@
-//! A destination bucket: whether it can receive replicas, and which versions it has.
+//! The destination bucket of a replication: checks whether it can receive replicas, and looks up
+//! its versions.
 
 use crate::client::{
     HeaderMap, ListQuery, ListedVersion, Method, RemoteClient, RemoteError, Request, Response,
@@ -62,7 +63,8 @@ impl DestinationBucket {
         self.is_minio && (key.starts_with('/') || key.ends_with("__XLDIR__"))
     }
 
-    /// Whether replicas keep their version id, time and ETag.
+    /// Whether replicas keep the original's version id, modification time and ETag. Only a tenfour
+    /// destination supports this.
     pub(super) fn keeps_identity(&self) -> bool {
         self.fingerprint.is_some()
     }
@@ -90,8 +92,8 @@ impl DestinationBucket {
             status if status == 405 || (status == 404 && is_marker) => {
                 Ok(VersionLookup::DeleteMarker)
             }
-            // 400 means that the store rejects the id's format: the id came from an earlier
-            // destination.
+            // 400 means that the store rejects the version id's format. Such an id was assigned by
+            // a previously configured destination, so this store does not have it.
             400 | 404 => Ok(VersionLookup::Missing),
             _ => Err(response.into_error().await),
         }

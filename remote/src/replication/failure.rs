@@ -21,8 +21,8 @@ const RETRYABLE_ERROR_CODES: [&str; 7] = [
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum ReplicationFailure {
-    /// The version stays pending. This includes wrong credentials and a missing bucket, so that
-    /// replication resumes by itself once an operator has fixed them.
+    /// The version stays pending. Wrong credentials and a missing bucket count as temporary, so
+    /// that replication resumes by itself once an operator has fixed them.
     Temporary(String),
     /// Sending this version again would fail in the same way.
     Permanent(String),
@@ -32,8 +32,8 @@ pub(super) enum ReplicationFailure {
 
 impl ReplicationFailure {
     /// The failure to report when the destination responds with `PreconditionFailed`. Replicas are
-    /// sent without preconditions, so that response comes from another tenfour cluster that will
-    /// never store this version.
+    /// sent without preconditions, so only a tenfour destination responds this way. It means that
+    /// the destination will never store this version.
     pub(super) fn replica_rejected() -> Self {
         Self::Permanent(
             "the destination has a newer null version of the key, or has deleted the key during an import"

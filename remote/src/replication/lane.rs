@@ -1,5 +1,5 @@
-//! Processes one bucket's replication queue in one metadata group. Keys are sent concurrently, and
-//! the versions of each key in order.
+//! Processes one bucket's replication queue in one metadata group. Different keys are sent
+//! concurrently; the versions of one key are sent in order.
 
 use super::destination::DestinationBucket;
 use super::failure::ReplicationFailure;
@@ -92,8 +92,8 @@ impl QueueWorker {
         else {
             return Ok(false);
         };
-        // Finish the scan that queues existing versions first, so that each key's versions are sent
-        // oldest first.
+        // A scan adds the bucket's existing versions to the queue. Finish it before sending, so
+        // that each key's versions are sent oldest first.
         if !self.backlog.has_finished(replication.scan_id()) {
             let (scan, now_ms) = (replication.scan(), tenfour_ops::now_ms());
             let change = QueueChange::Scan { scan, now_ms };
@@ -113,9 +113,9 @@ impl QueueWorker {
             }
             return Ok(true);
         }
-        // Collect finished transfers before reading the page. A key that is still in flight now is
-        // skipped below even if its transfer finishes meanwhile, because the page may still list
-        // tasks that the transfer has completed.
+        // Collect finished transfers before reading the page. A transfer that finishes after this
+        // point may have completed tasks that the page still lists. Its key therefore stays in
+        // `keys_in_flight`, and is skipped below.
         while let Some(result) = self.transfers.try_join_next_with_id() {
             self.record_transfer_result(result);
         }
@@ -210,8 +210,8 @@ impl QueueWorker {
         }
     }
 
-    /// Returns the destination, checking it again if the last check has expired. If it cannot
-    /// receive replicas, records the error and returns `None`.
+    /// Returns the destination bucket, and checks it again if the last check has expired. If the
+    /// bucket cannot receive replicas, records the error and returns `None`.
     async fn open_target(
         &mut self,
         replication: &ReplicationConfig,
@@ -240,8 +240,8 @@ impl QueueWorker {
         }
     }
 
-    /// Stores the last error in the bucket's backlog in the metadata group, so that the replication
-    /// status shows it. Does so at most once per `ERROR_UPDATE_INTERVAL`.
+    /// Stores the last error with the bucket's `ReplicationBacklog` in the metadata group, so that
+    /// the replication status shows it. Stores at most one update per `ERROR_UPDATE_INTERVAL`.
     async fn report_error(&mut self) -> Result<(), MetadataError> {
         let error = self
             .last_error

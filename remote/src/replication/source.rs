@@ -16,12 +16,12 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, LeaseId, Manifest, MetaGroupId, ObjectKey, VersionRef};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Maximum number of versions that a gateway works on at a time, over all its lanes.
+/// Maximum number of versions that a gateway replicates at a time, over all its queue workers.
 const TRANSFERS_MAX: usize = 256;
-/// Memory budget, in MiB, for the bodies that a gateway is sending, so that a slow destination
-/// cannot tie up the memory that clients' reads need.
+/// Memory budget, in MiB, for the request bodies that a gateway is sending to destinations. It
+/// stops a slow destination from tying up the memory that clients' reads need.
 const SEND_BUDGET_MIB: u32 = 96;
-/// The most that one body is charged against `SEND_BUDGET_MIB`: a read holds only a few stripes in
+/// Maximum charge against `SEND_BUDGET_MIB` for one body. A read holds only a few stripes in
 /// memory, however large the body is.
 const BODY_CHARGE_MIB_MAX: u32 = 24;
 
@@ -34,7 +34,7 @@ pub trait Host: Backend {
     async fn assigned_groups(&self) -> Result<Vec<MetaGroupId>, MetadataError>;
 }
 
-/// What all lanes of a gateway share.
+/// The state that all replication queue workers of a gateway share.
 pub(super) struct SharedReplicationState {
     pub(super) host: Arc<dyn Host>,
     pub(super) clients: RemoteClientCache,
@@ -84,7 +84,7 @@ impl Source {
         self.host().get(self, &task.key, version, range).await
     }
 
-    /// Whether `key` has a version or delete marker with the id that clients see as `id`.
+    /// Whether `key` has a local version or delete marker whose S3 version id is `id`.
     pub(super) async fn has_version(
         &self,
         key: &ObjectKey,

@@ -2,11 +2,11 @@
 //! duplicate:
 //!
 //! - Another tenfour cluster stores a replica under the original's version id, at most once.
-//! - Any other store assigns its own version ids. Before the first attempt, a claim records the id
-//!   of the key's newest version there. If a later attempt finds that the newest version has
-//!   another id and the same content as the original, it adopts that version as the replica. The
-//!   replica's id is stored with the original, so that later changes of tags and Object Lock
-//!   settings can be sent to it.
+//! - Any other store assigns its own version ids. Before the first attempt, the gateway records the
+//!   id of the key's newest version in that store (see `Claim`). A later attempt looks at the
+//!   newest version again. If it has a different id and the original's content, it is adopted as
+//!   the replica. The replica's id is stored with the original, so that later changes of tags and
+//!   Object Lock settings can be sent to it.
 
 use super::adoption;
 use super::attributes::{self, active_retention};
@@ -50,16 +50,17 @@ pub(super) struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Sends the version, and records the outcome in the queue. Succeeds if this revision of the
-    /// task was completed, cancelled or marked as failed, so that the key's next version may be
-    /// sent.
+    /// Sends the version, and records the outcome in the replication queue. `Ok` means that the
+    /// key's next version may be sent: this revision of the task was completed, cancelled or marked
+    /// as failed.
     pub(super) async fn run(&self) -> Result<(), ReplicationFailure> {
         let _permit = self.source.shared.transfer_permits.acquire().await;
         let _key_lock = KeyLock::acquire(self.source, &self.task_view.task)?;
         let (task, revision) = (&self.task_view.task, self.task_view.task.revision);
-        // No rule covers the key any more: the task was queued under an earlier configuration, or
-        // by a change of the attributes of a version replicated under one. Cancel it, so that the
-        // version does not reach a destination that was never meant to have it.
+        // No replication rule covers the key any more. Either the task was queued under an earlier
+        // configuration, or a client changed the attributes of a version that was replicated under
+        // one. Cancel the task, so that the version does not reach a destination that was never
+        // meant to have it.
         if !self.config.key_matches_any_prefix(self.key()) {
             let change = TaskChange::Cancel { revision };
             return self.source.change_task(task, change).await;
@@ -80,8 +81,8 @@ impl Transfer<'_> {
         self.task_view.task.key.as_str()
     }
 
-    /// Creates or updates the replica. Returns its version id, or `None` if the destination has no
-    /// version for this delete marker.
+    /// Creates or updates the replica, and returns its version id. Returns `None` if the original
+    /// is a delete marker that gets no replica at the destination.
     async fn replicate(&self) -> Result<Option<String>, ReplicationFailure> {
         let (task, original) = (&self.task_view.task, self.read_original().await?);
         if self.target.renames_key(self.key()) {
@@ -111,8 +112,8 @@ impl Transfer<'_> {
                     .await?
             {
                 return match original {
-                    // Skip the delete marker: behind a newer version it would have no effect on
-                    // reads, but sent now it would hide that version.
+                    // Skip the delete marker. In its correct place, behind the newer version, it
+                    // would not affect reads. If it were sent now, it would hide the newer version.
                     Original::DeleteMarker { .. } => Ok(None),
                     Original::Object { .. } => Err(ReplicationFailure::Permanent(
                         "the destination already has a newer version of the key, which this one \
@@ -147,8 +148,8 @@ impl Transfer<'_> {
             Some(id) if id != NULL_VERSION_ID => Some(id),
             _ => self.id_of_unversioned_write(&original).await?,
         };
-        // S3 accepts Object Lock headers only with a checksum. The upload had none, so set the
-        // retention and legal hold now.
+        // S3 accepts Object Lock headers only with a checksum. The upload had no checksum, so set
+        // the retention and legal hold now.
         if let (Original::Object { manifest, .. }, Some(id)) = (&original, &replica_id)
             && manifest.checksums.is_empty()
         {
@@ -165,9 +166,9 @@ impl Transfer<'_> {
         original: &Original,
     ) -> Result<Option<String>, ReplicationFailure> {
         self.target.check_versioning().await?;
-        // MinIO returns no id in two cases although versioning is enabled: it adds no delete marker
-        // to a key without a current version, and it stores a key that ends with a slash only as a
-        // null version.
+        // MinIO returns no id in two cases although versioning is enabled. First, it adds no delete
+        // marker to a key without a current version. Second, it stores a key that ends with a slash
+        // only as a null version.
         if matches!(original, Original::DeleteMarker { .. }) {
             return Ok(None);
         }
@@ -178,10 +179,12 @@ impl Transfer<'_> {
         Ok(Some(id.to_owned()))
     }
 
-    /// Returns the version id under which to look up the replica in another tenfour cluster. This
-    /// is normally the plain S3 id, which also matches if the version was imported from that
-    /// cluster. But the destination's `null` version may be a different version. Unless its ETag
-    /// matches, use the long form of the id, which includes the version's sort position.
+    /// Returns the version id under which to look up the replica in another tenfour cluster.
+    ///
+    /// This is normally the plain S3 version id, which also matches if the version was imported
+    /// from that cluster. The id `null` is ambiguous, because the destination may have a different
+    /// null version. If that version's ETag does not match, returns the long form of the id, which
+    /// includes the version's sort position.
     async fn replica_id_at_tenfour(
         &self,
         original: &Original,
@@ -194,7 +197,8 @@ impl Transfer<'_> {
         })
     }
 
-    /// Returns the id that this version has at the destination if it was imported from there.
+    /// If this version was imported from another store, returns its id in that store. The
+    /// destination may be that store, and so already have the version.
     async fn id_at_import_source(
         &self,
         original: &Original,
@@ -204,7 +208,8 @@ impl Transfer<'_> {
         Ok(has_id.then(|| id.to_string()))
     }
 
-    /// Whether the version's plain id cannot name another version at the destination.
+    /// Whether the version's S3 version id cannot refer to a different version at the destination.
+    /// Only `null` can be ambiguous.
     async fn has_unambiguous_id(&self, original: &Original) -> Result<bool, ReplicationFailure> {
         if !self.task_view.task.version.is_null() {
             return Ok(true);
@@ -218,8 +223,9 @@ impl Transfer<'_> {
         })
     }
 
-    /// Whether this version and the destination's newest were both imported from there, and this one
-    /// is older. The queue does not know that id until the newer version's own task has run.
+    /// Whether this version was imported from the destination, and the destination's newest version
+    /// is a newer one that was also imported. `has_newer_replica` misses this case: the queue
+    /// learns the newer version's replica id only after that version's own task has run.
     async fn is_newer_import(
         &self,
         newest_version: Option<&ListedVersion>,

@@ -1,5 +1,5 @@
-//! Uploads a version's data. A multipart version is uploaded with the same part boundaries, which
-//! preserves its ETag and checksum.
+//! Uploads an object version's data to the replication destination. A multipart version is uploaded
+//! with its original part boundaries, which preserves its ETag and checksum.
 
 use super::claim::Claim;
 use super::destination::{DestinationBucket, VERSION_ID_HEADER};
@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Maximum number of one version's parts in flight.
 const PARTS_IN_FLIGHT_MAX: usize = 4;
-/// Attempts per part, so that a short outage does not restart a large upload.
+/// Maximum number of attempts per part. Parts are retried so that a short outage does not restart a
+/// large upload.
 const PART_ATTEMPTS_MAX: u32 = 5;
 /// Delay before the second attempt. Doubles with each further attempt.
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
@@ -247,8 +248,8 @@ impl Upload<'_> {
     }
 }
 
-/// Adds a checksum header so that the destination can verify the body, which the signature does not
-/// cover.
+/// Adds a checksum header, so that the destination can verify the body. The signature does not
+/// cover a streamed body.
 fn with_checksum<'a>(request: Request<'a>, checksum: Option<&Checksum>) -> Request<'a> {
     match checksum {
         Some(Checksum { kind, value, .. }) => {

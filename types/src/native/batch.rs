@@ -4,9 +4,9 @@
 //! The request states the number of items. The items follow in further messages. The gateway sends
 //! the items' results, in the same order, before its final reply.
 //!
-//! A gateway closes the connection when it receives an unknown message type. To detect batch
-//! support, a client therefore first sends a HEAD with [`PROBE_BUCKET_NAME`] as the bucket name, which
-//! an older gateway rejects with `InvalidBucketName`.
+//! A gateway closes the connection when it receives an unknown message type, so a client must
+//! detect batch support first. It sends a HEAD request with [`PROBE_BUCKET_NAME`] as the bucket
+//! name. A gateway without batch support responds with `InvalidBucketName`.
 
 pub use super::request::{ReadItem, WriteItem};
 pub use super::response::ItemResult;
@@ -22,7 +22,7 @@ pub const ITEM_MESSAGES_MAX: usize = 128;
 pub const ITEM_BYTES_PER_MESSAGE_MAX: usize = FRAME_BODY_BYTES_MAX - 32;
 /// Maximum total size of the objects of one `PutMany` request, bytes.
 pub const PUT_MANY_BYTES_MAX: usize = 1 << 20;
-/// The bucket field of the request that asks whether a gateway supports batches.
+/// The bucket name that a client sends to ask whether a gateway supports batches.
 pub const PROBE_BUCKET_NAME: &str = "?batches";
 /// The error code of an item that does not fit in the rest of the client's buffer.
 pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";

@@ -1,9 +1,9 @@
-//! Per-block checksums of a loaded copy: an object that a gateway holds in memory so that clients
-//! can read it with one-sided RDMA. A client uses the checksums to validate a read of any range.
+//! Per-block checksums of an object that a gateway has loaded into memory, for clients to read with
+//! one-sided RDMA. A client uses the checksums to validate a read of any range.
 //!
-//! Each table entry depends on the copy's random seed and on the block's position. If the memory is
-//! reused for another object, the new data therefore fails the check, even if the client also reads
-//! the new object's table.
+//! Each table entry depends on the block's position and on a random seed that is chosen when the
+//! object is loaded. If the gateway reuses the memory for another object, the client still holds
+//! the old seed. The new data then fails the check, even against the new object's table.
 
 use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
@@ -14,8 +14,9 @@ const BLAKE3_ENTRY_BYTES: usize = 16;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BlockChecksumKind {
     /// A block's entry is the state of a running CRC-64/NVME at the end of that block, XORed with
-    /// the seed. The initial state is the seed. Consecutive blocks are therefore checked in one
-    /// pass, with only two entries: the one before the first block, and that of the last block.
+    /// the seed. The initial state is the seed. A run of consecutive blocks can therefore be
+    /// checked in one pass, from just two entries: that of the preceding block and that of the
+    /// run's last block.
     Crc64,
     /// An entry is the first 16 bytes of a keyed BLAKE3 hash of its block.
     Blake3,

@@ -5,8 +5,8 @@
 //! as bucket-level. `photos?bucket` addresses the bucket `photos`, and `?bucket` alone addresses
 //! all buckets visible to the user.
 //!
-//! A name with this suffix is not a valid bucket name, so an older gateway responds with
-//! `InvalidBucketName` and keeps the connection open.
+//! A name with this suffix is not a valid bucket name. A gateway that does not support bucket-level
+//! requests therefore responds with `InvalidBucketName` and keeps the connection open.
 
 const BUCKET_SUFFIX: &str = "?bucket";
 

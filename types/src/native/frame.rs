@@ -7,12 +7,13 @@
 //! Integers are little-endian. The MAC is keyed BLAKE3 over bytes 0..16 and the message. Each
 //! direction has its own key, so a message reflected back to its sender is rejected.
 //!
-//! Sequence numbers start at 0 in each direction and increase by one. The fabric delivers in order,
-//! so an unexpected number means that an attacker replayed, reordered or dropped a message.
+//! Sequence numbers start at 0 in each direction and increase by one. The transport delivers
+//! messages in order, so an unexpected number means that an attacker replayed, reordered or dropped
+//! a message.
 //!
-//! In an RDMA SEND, the message is everything after the header. In a staging slot, object data may
-//! follow the message. The message contains that data's digest, so the MAC covers the data
-//! indirectly.
+//! A frame that arrives as an RDMA SEND ends with the message. A frame that the client writes into
+//! a gateway buffer (a request slot) may be followed by object data. The message contains that
+//! data's digest, so the MAC covers the data indirectly.
 
 use crate::codec::FieldReader;
 use thiserror::Error;

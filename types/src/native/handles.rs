@@ -1,6 +1,6 @@
-//! Messages for object handles, each of which pins one object version for repeated reads. A `Head`
-//! with [`super::VersionSelector::Open`] opens a handle. `Get`, `Head` and [`HandleOperation`]s
-//! refer to the handle with [`super::VersionSelector::Handle`].
+//! Messages for object handles. A handle pins one object version for repeated reads. A `Head` with
+//! [`super::VersionSelector::Open`] opens a handle. `Get`, `Head` and [`HandleOperation`]s refer to
+//! the handle with [`super::VersionSelector::Handle`].
 
 use crate::Remote;
 use serde::{Deserialize, Serialize};
@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 pub const NO_SUCH_HANDLE: &str = "NoSuchHandle";
 /// Error code for an object that cannot be loaded for one-sided reads. Its handle remains usable.
 pub const ONE_SIDED_UNAVAILABLE: &str = "OneSidedUnavailable";
-/// Size of the memory ranges in which a client is granted access to an object in the gateway's
-/// memory. The last range may be shorter.
+/// Number of bytes that one RDMA read grant covers. The client gets access to an object in the
+/// gateway's memory as a list of such grants. The last grant may be shorter.
 pub const BYTES_PER_READ_GRANT: usize = 1 << 30;
-/// Maximum size of a loaded object. This limit keeps the list of grants within one message.
+/// Maximum size of an object that is loaded into the gateway's memory. This limit keeps the list of
+/// grants within one message.
 pub const LOADED_OBJECT_BYTES_MAX: u64 = 512 << 30;
 /// Maximum number of handles in one [`super::ToClient::Withdrawn`].
 pub const WITHDRAWALS_PER_MESSAGE_MAX: usize = 1024;
@@ -24,19 +25,19 @@ pub enum HandleOperation {
     Close,
 }
 
-/// How a client accesses the gateway's in-memory copy of an object, and the copy's [block
-/// table](super::block_table).
+/// How a client accesses an object that is loaded into the gateway's memory, and the object's
+/// [table of block checksums](super::block_table).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CopyAccess {
-    /// A memfd that holds the data followed by the block table. The gateway sends it over the `shm`
-    /// socket, tagged with `token`.
+    /// A memfd that holds the data followed by the checksum table. The gateway sends the memfd over
+    /// the socket of the shared-memory transport, tagged with `token`.
     Mapped {
         token: u64,
         /// Size of the memfd.
         bytes: u64,
     },
-    /// RDMA read access to the data and the block table, each split into consecutive ranges of
-    /// [`BYTES_PER_READ_GRANT`].
+    /// RDMA read access to the data and to the checksum table, each split into consecutive ranges
+    /// of [`BYTES_PER_READ_GRANT`].
     Granted {
         data: Vec<Remote>,
         table: Vec<Remote>,

@@ -43,10 +43,11 @@ const TRANSCRIPT_CONTEXT: &str = "tenfour S3 over RDMA login v1";
 const TOKEN_SEPARATOR: &str = "?token=";
 /// Suffix of the nonce if the sender supports encryption.
 const ENCRYPTION_MARKER: [u8; 8] = *b"ENCRYPTS";
-/// Prefix of the nonce if the gateway accepts CRC digests on this connection. The transcript covers
-/// the nonce, so the marker cannot be added in transit.
+/// Prefix of the gateway's nonce if it accepts CRC digests on this connection. The login proofs
+/// cover the nonce, so the marker cannot be added in transit.
 const CRC64_MARKER: [u8; 8] = *b"CRC64SUM";
-/// Prefix of the nonce if the client supports direct reads.
+/// Prefix of the client's nonce if it supports direct reads, in which nodes write to the client
+/// without going through the gateway.
 const DIRECT_READS_MARKER: [u8; 8] = *b"DIRECTRD";
 
 /// Each side's first message: 3 bytes of magic, the version and a nonce.
@@ -198,8 +199,8 @@ impl Login {
     }
 }
 
-/// Converts a `YYYYMMDD` date to days since the Unix epoch (Gregorian; Howard Hinnant's
-/// `days_from_civil`).
+/// Converts a Gregorian `YYYYMMDD` date to days since the Unix epoch, using Howard Hinnant's
+/// days-from-civil algorithm.
 pub fn parse_date_to_epoch_days(date: &str) -> Option<i64> {
     if date.len() != 8 || !date.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -219,7 +220,8 @@ pub fn parse_date_to_epoch_days(date: &str) -> Option<i64> {
     )
 }
 
-/// Converts days since the Unix epoch to `YYYYMMDD` (`civil_from_days`).
+/// Converts days since the Unix epoch to `YYYYMMDD`, using Howard Hinnant's civil-from-days
+/// algorithm.
 pub fn format_date(days_since_epoch: i64) -> String {
     let shifted_days = days_since_epoch + 719_468;
     let era = shifted_days.div_euclid(146_097);
@@ -296,8 +298,9 @@ impl From<u8> for TransportBinding {
 }
 
 impl LoginSecrets {
-    /// Computes the transcript from the greetings, the transport (a [`transport_code`] for a
-    /// plaintext connection), and the login's access key, date and region.
+    /// Hashes the login transcript: the greetings, the transport and `credential_scope` (access
+    /// key, date, region). For a plaintext connection, `transport` may be a bare
+    /// [`transport_code`].
     pub fn new(
         signing_key: SigningKey,
         client_greeting: &Greeting,

@@ -1,14 +1,14 @@
-//! The native S3 over RDMA protocol between an external client and a gateway, over a fabric
-//! connection.
+//! The native S3 over RDMA protocol between an external client and a gateway. It runs over a
+//! connection of the RDMA transport layer (the fabric): verbs, shared memory or TCP.
 //!
-//! 1. **Greeting** ([`login::Greeting`]): each side sends a nonce, as the private data of the
-//!    fabric's connection request and accept.
-//! 2. **Login** ([`login`]): client and gateway each prove that they have the user's SigV4 signing
-//!    key, without sending it. From the signing key, both derive one session key per direction.
-//! 3. **Frames** ([`frame`]): every later message has a header with a sequence number and a keyed
-//!    BLAKE3 MAC.
-//! 4. **Requests** ([`request`]) and **responses** ([`response`]). Object data moves by one-sided
-//!    RDMA operations. The messages carry the data's digest, so the MAC also covers the data.
+//! 1. **Greeting** ([`login::Greeting`]): nonces are exchanged as RDMA connection private data.
+//! 2. **Login** ([`login`]): both sides prove that they have the user's SigV4 signing key.
+//! 3. **Frames** ([`frame`]): every later message has a sequence number and a keyed BLAKE3 MAC.
+//! 4. **Requests** ([`request`]) and **responses** ([`response`]) are sent in these frames.
+//!
+//! The signing key is never sent. Both sides derive one session key per direction from it. Object
+//! data moves by one-sided RDMA operations. The messages carry the data's digest, so the MAC also
+//! covers the data.
 //!
 //! `docs/PROTOCOL.md`, section "S3 over RDMA", describes the message flow. This module does no I/O,
 //! and every decoder is a pure function of its input.
@@ -41,12 +41,12 @@ pub use response::{
 };
 pub use versions::VersionSelector;
 
-/// The publicly known key for the connection handshake of the RDMA transport with external clients.
-/// The key provides no security; the login that follows the handshake authenticates the client.
+/// The key that the RDMA transport uses for its handshake with external clients. It is public and
+/// provides no security; the login that follows the handshake authenticates the client.
 pub const PUBLIC_HANDSHAKE_KEY: [u8; 32] = *b"tenfour S3 door: not a secret!!!";
-/// The message of the `ServiceUnavailable` error with which a stopping gateway rejects new
-/// requests. A client switches gateways when it receives this exact text. A `ServiceUnavailable`
-/// with any other message means that one request failed or that the gateway is unhealthy.
+/// Error text with which a gateway rejects new requests (as `ServiceUnavailable`) while it shuts
+/// down. A client switches gateways when it receives this exact text. A `ServiceUnavailable` with
+/// any other text means that one request failed or that the gateway is unhealthy.
 pub const SHUTTING_DOWN_MESSAGE: &str = "The gateway stops. Nothing was changed; ask another one.";
 /// The protocol version, which both sides send in their greetings.
 pub const VERSION: u8 = 1;
@@ -64,14 +64,15 @@ pub const SLOT_ALIGN_BYTES: usize = 64;
 pub const SLOTS_MAX: usize = 4;
 /// Maximum outstanding requests per connection.
 pub const REQUESTS_MAX: usize = 64;
-/// Maximum object bytes in one chunk. A chunk is a buffer that the gateway grants to the client for
-/// a push-mode PUT. The client must fill every chunk except the last.
+/// Maximum object bytes in one chunk. In a push-mode PUT, the client writes the body into a series
+/// of gateway buffers, called chunks. The client must fill every chunk except the last.
 pub const CHUNK_BYTES: usize = 512 << 10;
 /// Maximum number of chunks granted at the same time for one PUT.
 pub const GRANTED_CHUNKS_MAX: usize = 4;
-/// Maximum number of client memory ranges in a pull-mode PUT.
+/// Maximum number of client memory ranges in a pull-mode PUT, where the gateway reads the body from
+/// the client's memory.
 pub const PULL_RANGES_MAX: usize = 16;
-/// Maximum number of parts listed in one message.
+/// Maximum number of multipart upload parts listed in one message.
 pub const PARTS_PER_MESSAGE_MAX: usize = 128;
 /// Maximum number of listing messages that the gateway may send before the client asks for more.
 pub const LIST_WINDOW_MAX: u32 = 16;

@@ -10,8 +10,9 @@ use zeroize::Zeroize as _;
 /// A message to a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ToGateway {
-    /// A request, sent either as an RDMA SEND or by writing it to the start of a request slot. In a
-    /// slot, the data of a small object may follow the request.
+    /// A request. The client sends it as an RDMA SEND, or writes it to the start of a request slot
+    /// (a buffer that the gateway has granted). In a slot, the data of a small object may follow
+    /// the request.
     Request {
         /// Unique among the connection's outstanding requests.
         id: u32,
@@ -48,12 +49,12 @@ pub enum ToGateway {
         request: Request,
         key: CustomerKey,
     },
-    /// The next items of an [`Operation::GetMany`].
+    /// The next items of the [`Operation::GetMany`] request with this `id`.
     ReadItems { id: u32, items: Vec<ReadItem> },
-    /// The next items of an [`Operation::PutMany`].
+    /// The next items of the [`Operation::PutMany`] request with this `id`.
     WriteItems { id: u32, items: Vec<WriteItem> },
-    /// A [`ToGateway::Request`] for a read that the gateway may turn into a direct read. Sent only
-    /// after [`super::ToClient::DirectReads`].
+    /// A [`ToGateway::Request`] for a read that the gateway may turn into a direct read, in which
+    /// nodes write to the client's memory. Sent only after [`super::ToClient::DirectReads`].
     DirectRequest { id: u32, request: Request },
     /// The response to [`super::ToClient::Assign`]: write access to the client's memory for each
     /// assigned chunk. An empty list cancels the read.
@@ -211,17 +212,17 @@ pub enum Operation {
         read: Read,
         destination: Option<Remote>,
     },
-    /// An operation on an open handle. Sent only if the gateway has opened a handle in this
+    /// An operation on an open object handle. Sent only if the gateway has opened a handle in this
     /// session.
     Handle(super::HandleOperation),
-    /// Reads a [batch](super::batch) of `count` objects into the client's memory, one directly
-    /// after another. The results' digests are CRCs if the gateway's greeting offers CRC digests.
+    /// Reads a [batch](super::batch) of objects into the client's memory, back to back. The
+    /// results' digests are CRCs if the gateway's greeting offers CRC digests.
     GetMany {
         count: u32,
         destination: Option<Remote>,
     },
-    /// Stores a [batch](super::batch) of `count` objects. Unless all objects are empty, the gateway
-    /// grants one buffer into which the client writes all their bodies.
+    /// Stores a [batch](super::batch) of objects. Unless all objects are empty, the gateway grants
+    /// one buffer into which the client writes all their bodies.
     PutMany { count: u32 },
 }
 
@@ -298,8 +299,8 @@ pub enum Precondition {
 pub struct Content {
     /// Size in bytes.
     pub size: u64,
-    /// BLAKE3 digest of the body, or a [`super::crc64_digest`] if the gateway accepts those. The
-    /// digest is part of the message, so the message's MAC also covers the body.
+    /// BLAKE3 digest of the body, or a [`super::crc64_digest`] if the gateway accepts CRC digests.
+    /// The digest is part of the message, so the message's MAC also covers the body.
     pub digest: [u8; 32],
     /// As in `Content-MD5`.
     pub md5: Option<[u8; 16]>,

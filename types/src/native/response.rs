@@ -11,9 +11,9 @@ use std::fmt;
 pub enum ToClient {
     /// The first message after the login.
     Welcome(Welcome),
-    /// Grants gateway memory for the next chunk of a push-mode PUT. Chunks are numbered from 0 and
-    /// filled in order. The client writes the object's remaining bytes, or as many as fit, to the
-    /// start of `remote`, and then sends [`super::ToGateway::Written`].
+    /// Grants gateway memory for the next chunk of a PUT whose body the client pushes. Chunks are
+    /// numbered from 0 and filled in order. The client writes as many of the object's remaining
+    /// bytes as fit to the start of `remote`. It then sends [`super::ToGateway::Written`].
     WriteHere {
         /// Request id of the PUT.
         id: u32,
@@ -32,11 +32,12 @@ pub enum ToClient {
     Reply {
         /// Request id.
         id: u32,
-        /// New write access to the request slot in which the request arrived. The previous access
-        /// has been revoked, so the client cannot reuse the slot until it receives this reply. This
-        /// provides flow control.
+        /// Renews the client's write access to the [`RequestSlot`] in which the request arrived.
+        /// The gateway has revoked the previous access, so the client cannot reuse the slot before
+        /// this reply arrives. This provides flow control.
         slot: Option<RequestSlot>,
-        /// The fabric provider that the gateway uses to exchange shards with the nodes.
+        /// The transport (`shm`, `tcp` or `verbs`) over which the gateway exchanges shards with the
+        /// nodes.
         fabric: String,
         result: Result<Response, Refusal>,
     },
@@ -50,14 +51,14 @@ pub enum ToClient {
         /// Never empty.
         entries: Vec<VersionEntry>,
     },
-    /// The gateway is about to revoke access to its in-memory copies of these handles' objects, so
-    /// the client must stop one-sided reads of them. The next request on each handle tells the
-    /// client whether the handle is still open.
+    /// The client must stop one-sided reads through these object handles, because the gateway is
+    /// about to revoke access to the objects' memory. A handle may still be open; the client finds
+    /// out with its next request on that handle.
     Withdrawn { handles: Vec<u64> },
-    /// The results of the next items of a [batch](super::batch).
+    /// The results of the next items of the [batch](super::batch) request with this `id`.
     ItemResults { id: u32, results: Vec<ItemResult> },
-    /// Offers direct reads. Precedes `Welcome`, and is sent only if the client's greeting announces
-    /// support for direct reads.
+    /// Offers direct reads, in which nodes write to the client's memory. Precedes `Welcome`, and is
+    /// sent only if the client's greeting announces support for direct reads.
     DirectReads(Offer),
     /// The endpoints on which a node accepts client connections. Precedes the first `Assign` that
     /// names the node.
@@ -65,10 +66,12 @@ pub enum ToClient {
         node: NodeId,
         endpoints: Vec<String>,
     },
-    /// Tells the client which node (or the gateway) will write each chunk of a direct read, and
-    /// asks for write access to each chunk ([`super::ToGateway::Grants`]). After the first such
-    /// message, the gateway no longer writes to the request's `destination`. If a chunk is assigned
-    /// a second time, the first node has failed, and the client must revoke that node's access.
+    /// Tells the client which node (or the gateway) will write each chunk of a direct read. The
+    /// client responds with write access to each chunk ([`super::ToGateway::Grants`]).
+    ///
+    /// After the first `Assign`, the gateway no longer writes to the request's `destination`. If a
+    /// chunk is assigned a second time, the first node has failed, and the client must revoke that
+    /// node's access.
     Assign { id: u32, chunks: Vec<Chunk> },
     /// Reports that consecutive chunks, starting at `offset`, have been written, and gives their
     /// digests.
@@ -105,7 +108,7 @@ pub struct Welcome {
     pub slots: Vec<RequestSlot>,
     /// Maximum number of outstanding requests.
     pub requests_max: u32,
-    /// The fabric provider of this connection: `shm`, `tcp` or `verbs`.
+    /// The transport of this connection: `shm`, `tcp` or `verbs`.
     pub transport: String,
 }
 

@@ -1,6 +1,6 @@
-//! Control messages that negotiate a connection or a transfer, for both client and gateway.
+//! Control messages that set up an RDMA connection or transfer. Used by both client and gateway.
 //!
-//! Each is encoded in the headers of an HTTP request or response without a body.
+//! Each message is encoded in the headers of an HTTP request or response without a body.
 //!
 //! | path | request | response |
 //! |---|---|---|
@@ -16,10 +16,10 @@ use super::{
 };
 use thiserror::Error;
 
-/// Maximum size of one `hipobj-rc-v2` transfer, bytes.
+/// Maximum size of one transfer in `hipobj-rc-v2`, the protocol of AMD's hipObject client, bytes.
 pub const HIPOBJ_BYTES_MAX: u64 = (1 << 31) - 1;
 
-/// Headers to send.
+/// Names and values of the HTTP headers to send.
 pub type HeaderList = Vec<(&'static str, String)>;
 
 /// Why the headers of a control request or response are invalid.
@@ -34,7 +34,7 @@ pub enum ControlError {
     /// A header has an invalid value.
     #[error("invalid RDMA control header {0}: expected {1}")]
     Malformed(&'static str, &'static str),
-    /// A descriptor is invalid.
+    /// A header holds an invalid queue pair descriptor, session id or packet sequence number.
     #[error(transparent)]
     Token(#[from] TokenError),
     /// The queue pair does not use RC transport.

@@ -1,4 +1,5 @@
-//! Formats of the three memory descriptors.
+//! Text formats of the RDMA memory descriptors that three S3 clients send: NVIDIA's cuObject,
+//! elbencho and AMD's hipObject. Fields are hexadecimal, with the number of digits in parentheses.
 //!
 //! ```text
 //! cuObject   ADDRESS(16):SIZE(8):RKEY(8):LID(4):DCTN(6):HAS_GID(1):GID(32)                    81 characters
@@ -26,16 +27,17 @@ pub struct DcDescriptor {
     pub target: u32,
     /// The port's GID, if the GID flag is set.
     pub gid: Option<[u8; 16]>,
-    /// The address and length of the request's buffer, which older clients append to the
+    /// Address and length of the buffer to transfer. Older clients append these two fields to the
     /// descriptor.
     pub appended_buffer: Option<(u64, u64)>,
 }
 
 impl DcDescriptor {
-    /// Returns the address and length of the buffer to transfer, or `None` if the buffer is empty
-    /// or extends beyond the address space. The buffer is `appended_buffer` if that lies within the
-    /// registered memory that `address` and `bytes` describe. Otherwise it is the whole registered
-    /// memory.
+    /// Returns the address and length of the buffer to transfer. That is `appended_buffer` if it
+    /// lies within the registered memory (`address` and `bytes`), and otherwise the whole
+    /// registered memory.
+    ///
+    /// Returns `None` if the buffer is empty or extends beyond the address space.
     pub fn buffer(&self) -> Option<(u64, u64)> {
         let registered_range = (self.address, u64::from(self.bytes));
         let last_address =
@@ -134,7 +136,8 @@ impl fmt::Display for DcDescriptor {
     }
 }
 
-/// Describes the memory of a client that already has an RC connection to the gateway.
+/// Describes the memory of a client that already has a reliable connection (RC) to the gateway
+/// (elbencho's descriptor format).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RcToken {
     pub session: SessionId,

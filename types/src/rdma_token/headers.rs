@@ -1,9 +1,10 @@
-//! Header names and the paths of the control requests.
+//! HTTP header names and request paths of the S3 over RDMA extensions. Control requests are the
+//! requests that set up or end an RDMA connection or transfer.
 
 /// A memory or queue pair descriptor.
 pub const TOKEN: &str = "x-amz-rdma-token";
-/// The outcome of the RDMA request as an HTTP status: `200`, `206`, `501`, or `200:` followed by
-/// the gateway's queue pair.
+/// The outcome of the RDMA request as an HTTP status: `200`, `206` or `501`. A response that sets
+/// up a connection has `200:` followed by the gateway's queue pair.
 pub const REPLY: &str = "x-amz-rdma-reply";
 /// Number of bytes transferred, decimal.
 pub const BYTES_TRANSFERRED: &str = "x-amz-rdma-bytes-transferred";
@@ -24,7 +25,7 @@ pub const TARGET: &str = "x-amz-rdma-target";
 pub const SIZE: &str = "x-amz-rdma-size";
 /// Offset within the object, decimal.
 pub const OFFSET: &str = "x-amz-rdma-offset";
-/// A session id.
+/// The id of a connection or a prepared transfer.
 pub const SESSION: &str = "x-amz-rdma-session";
 /// A queue pair's number.
 pub const QPN: &str = "x-amz-rdma-qpn";
@@ -48,5 +49,6 @@ pub const CANCEL_PATH: &str = "/.hipobj-rc/cancel";
 /// Path prefixes of the control requests. Neither prefix is a valid bucket name, so the paths
 /// cannot collide with S3 requests.
 pub const CONTROL_PREFIXES: [&str; 2] = ["/.s3rdma-rc/", "/.hipobj-rc/"];
-/// The protocol of the prepare, ready and cancel requests.
+/// Name of the protocol of AMD's hipObject client, which sends the prepare, ready and cancel
+/// requests.
 pub const HIPOBJ_RC_V2: &str = "hipobj-rc-v2";

@@ -1,5 +1,6 @@
-//! RDMA transfers for HTTP S3 requests: the memory descriptors that several vendors' clients send
-//! in `x-amz-rdma-token`, and the control messages that set up a reliable connection beforehand.
+//! Formats for moving the data of HTTP S3 requests over RDMA. Clients of several vendors describe
+//! their memory in the `x-amz-rdma-token` header. Some first set up a reliable connection (RC) with
+//! [`control`] messages.
 //!
 //! The formats are taken from public sources (NVIDIA's cuObject documents, NooBaa's design, AMD's
 //! hipObject, elbencho's `tools/s3rdma`). Where the sources differ, all variants are accepted.
@@ -21,10 +22,10 @@ use std::fmt;
 use std::str::FromStr;
 use thiserror::Error;
 
-/// A descriptor of a client's memory or queue pair.
+/// The value of `x-amz-rdma-token`: a descriptor of a client's memory or queue pair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Token {
-    /// cuObject's format: memory reached over DC transport.
+    /// cuObject's format: memory reached over the dynamically connected (DC) transport.
     Dc(DcDescriptor),
     /// Memory reached over an established RC connection.
     Rc(RcToken),

@@ -1,6 +1,8 @@
-//! Version ids. An id is either assigned by this cluster, or *foreign*: assigned by another S3
-//! store, and kept when the version was imported. The `order` and `nonce` of an id are together
-//! called its *position*, since they locate the version in its key's history.
+//! Version ids. Most ids are assigned by this cluster. A *foreign* id was assigned by another S3
+//! store, and was kept when the version was imported.
+//!
+//! The `order` and `nonce` of an id together locate the version in its key's history. They are
+//! called the version's *position*.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -13,13 +15,14 @@ const NULL_VERSION_ID: &str = "null";
 /// In the pagination marker of a version listing, separates an imported version's position from its
 /// foreign id.
 const LISTING_MARKER_SEPARATOR: char = '~';
-/// Bit that is set in the encoded `order` if a foreign id follows. Without this bit, postcard
-/// encodes the `u128` exactly like a `u64`, so locally assigned ids keep the encoding of earlier
-/// feature levels.
+/// Set in the serialized `order` if a foreign id follows. `order` is serialized as a `u128` to make
+/// room for this bit. When the bit is clear, postcard encodes the `u128` exactly like a `u64`, so
+/// local ids keep the encoding of earlier releases.
 const FOREIGN_FLAG: u128 = 1 << 64;
 
-/// Identifies a version of a key. Clients see 32 hexadecimal digits, the foreign id of an imported
-/// version, or `null` for the version written while versioning was not enabled.
+/// Identifies a version of a key. Clients see a local id as 32 hexadecimal digits, and an imported
+/// version under its foreign id. They see `null` for the version written while versioning was not
+/// enabled.
 ///
 /// Invariant: newer versions compare greater, and a key has at most one null version. Imported
 /// versions sort before all locally written ones, so a client's write stays the latest version even
@@ -28,8 +31,8 @@ const FOREIGN_FLAG: u128 = 1 << 64;
 pub struct VersionId {
     /// Increases with each version of the key. Imported versions are numbered separately.
     pub order: u64,
-    /// Random, to make ids unguessable. 0 for the null version, and 1 for any other imported
-    /// version.
+    /// Random, to make ids unguessable. Two values are fixed: 0 for a null version, and 1 for an
+    /// imported version that is not a null version.
     pub nonce: u64,
     /// The id in the store from which the version was imported.
     pub foreign: Option<ForeignId>,

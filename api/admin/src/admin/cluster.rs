@@ -1,4 +1,5 @@
-//! Admin endpoints for the cluster overview and bucket usage.
+//! Admin endpoints for the cluster overview (a summary of the cluster's status) and for bucket
+//! usage.
 
 use super::super::call::Parameters;
 use super::super::response::ApiError;
@@ -20,9 +21,9 @@ use tokio::time::Instant;
 
 /// Minimum time for which an overview is cached.
 const OVERVIEW_TTL_MIN: Duration = Duration::from_secs(1);
-/// An overview is cached for at least its collection time multiplied by this factor, because
-/// collection is expensive in large clusters. An error is not cached; only the requests that were
-/// already waiting receive it.
+/// Collecting an overview is expensive in large clusters. An overview is therefore cached for at
+/// least this multiple of the time that collecting it took. An error is not cached; only the
+/// requests that were already waiting receive it.
 const OVERVIEW_TTL_FACTOR: u32 = 3;
 /// Default number of buckets per page.
 const DEFAULT_PAGE_SIZE: usize = 1000;
@@ -31,7 +32,7 @@ const MAX_PAGE_SIZE: usize = 10_000;
 
 type OverviewResult = Result<Arc<Value>, ApiError>;
 
-/// Caches the cluster overview. Concurrent requests share a single fetch.
+/// Caches the cluster overview. Concurrent requests wait for a single collection.
 #[derive(Default)]
 pub struct OverviewCache(Mutex<Option<CachedOverview>>);
 
@@ -54,8 +55,8 @@ impl OverviewCache {
     async fn get_or_collect(&self, metadata: &Metadata) -> OverviewResult {
         let called_at = Instant::now();
         let mut cache = self.0.lock().await;
-        // A request that waited for another request's fetch shares that result, even if it is an
-        // error, because fetching again may be slow.
+        // If this request waited while another request collected the overview, reuse that result.
+        // Do so even for an error, because collecting again may be slow.
         if let Some(entry) = cache
             .as_ref()
             .filter(|entry| entry.expires_at > called_at || entry.fetched_at > called_at)
@@ -63,8 +64,8 @@ impl OverviewCache {
             return entry.result.clone();
         }
         let (metadata_client, started_at) = (metadata.clone(), Instant::now());
-        // Collecting the overview computes the pending data movement, which is slow in large
-        // clusters. Run it on a blocking thread.
+        // Collecting the overview includes computing how much data is waiting to move between
+        // disks. That is slow in large clusters, so run it on a blocking thread.
         let task = spawn_blocking(move || {
             let overview = Handle::current()
                 .block_on(Overview::collect(&metadata_client, ScanDepth::Quick))?;

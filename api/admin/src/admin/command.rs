@@ -1,5 +1,5 @@
-//! Runs an admin command inside this gateway, and sends the command's events or its result to the
-//! client.
+//! Runs an admin command inside this gateway. The client receives either the final result, or a
+//! stream of the command's events (output, notices and progress).
 
 use super::{GET_CLUSTER, invalid_request, response};
 use crate::commands::{

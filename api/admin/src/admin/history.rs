@@ -23,7 +23,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const SAMPLES_PER_CAPACITY_QUERY: u64 = 6;
 /// The time spans that a chart can cover, in seconds: 15 minutes, an hour, a day and a week.
 const PERIODS_S: [u64; 4] = [900, 3600, 86_400, 604_800];
-/// Number of points in each period.
+/// Number of chart points in each entry of `PERIODS_S`.
 const POINTS_PER_PERIOD: u64 = 180;
 
 /// A snapshot of the gateway's S3 request counters, cumulative since startup, and of the cluster's
@@ -124,7 +124,8 @@ impl History {
         }
     }
 
-    /// Adds a sample. Each period keeps every `stride`-th sample, plus the newest sample.
+    /// Adds a sample to the queue of each period. A queue keeps the newest sample, and enough
+    /// evenly spaced older samples for `POINTS_PER_PERIOD` chart points.
     fn push(&self, sample_number: u64, sample: &Sample) {
         for (samples, period_s) in self.0.lock().iter_mut().zip(PERIODS_S) {
             let stride = period_s / POINTS_PER_PERIOD / SAMPLE_INTERVAL.as_secs();

@@ -88,8 +88,8 @@ impl AdminState {
 /// An error response of the admin API.
 struct AdminError {
     error: ApiError,
-    /// The request field that the client can set to override the failed safety check, if there is
-    /// one.
+    /// If a safety check failed and can be overridden, the name of the request field that overrides
+    /// it.
     override_field: Option<&'static str>,
 }
 
@@ -151,9 +151,9 @@ fn response(status: StatusCode, json: &Value) -> HttpResponse {
     response
 }
 
-/// Checks that the caller may perform `action`, or, if it is `None`, only that the caller's
-/// identity still exists. Uses the latest configuration, so that a revoked permission takes effect
-/// immediately.
+/// Checks that the caller may perform `action`. If `action` is `None`, checks only that the
+/// caller's identity still exists. Uses the latest configuration, so that a revoked permission
+/// takes effect immediately.
 async fn authorize(
     api: &ApiHandler,
     call: &Call,
@@ -335,7 +335,8 @@ fn describe_caller(call: &Call, identity: &Identity, config: &Arc<Config>) -> Va
     })
 }
 
-/// Request body of the `explain` endpoint.
+/// Request body of the `explain` endpoint, which reports whether a user may perform an action, and
+/// why.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ExplainRequest {

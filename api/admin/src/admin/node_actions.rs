@@ -16,8 +16,8 @@ use tokio::task::spawn_blocking;
 #[derive(Clone, Copy, Deserialize, Default, Debug)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeActionOptions {
-    /// Proceed even if the action reduces redundancy or capacity. With the `remove` action,
-    /// declares the node and its disks lost instead of removing the node.
+    /// Proceed even if the action reduces redundancy or capacity. For the `remove` action, this
+    /// flag instead declares the node and its disks lost, and does not remove the node yet.
     force: bool,
     /// Proceed even if objects will be lost.
     accept_loss: bool,
@@ -26,8 +26,8 @@ pub struct NodeActionOptions {
     replacement_id: Option<u32>,
 }
 
-/// Executes a node action, and returns a description of the outcome. Runs to completion even if the
-/// client disconnects.
+/// Executes a node action, and returns a description of the outcome. The action runs to completion
+/// even if the client disconnects.
 pub async fn run(
     metadata: &Metadata,
     node_id: NodeId,

@@ -1,5 +1,5 @@
 //! Admin endpoints that report which buckets the caller may use and which actions it may perform.
-//! They require no permission.
+//! Any authenticated caller may use these endpoints.
 
 use super::{CLUSTER_ARN, GET_CLUSTER, invalid_request, parse_limit};
 use crate::call::Call;
@@ -78,9 +78,9 @@ pub fn allowed_actions(
     )
 }
 
-/// The pagination cursor of a bucket listing. It must not reveal the name of a bucket that is
-/// hidden from the caller, so it holds the last visible bucket and the number of hidden buckets to
-/// skip after it.
+/// The pagination cursor of a bucket listing. The cursor must not reveal the name of a bucket that
+/// is hidden from the caller. It therefore holds the last visible bucket, and the number of hidden
+/// buckets to skip after that one.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct PageCursor {
     last_visible_bucket: Option<BucketName>,

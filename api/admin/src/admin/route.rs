@@ -12,13 +12,11 @@ pub enum Route {
     WhoAmI,
     /// The OpenAPI description of this API.
     OpenApi,
-    /// The cluster overview.
     Cluster,
     /// This gateway's metrics.
     TrafficMetrics,
-    /// Per-bucket usage.
     Usage,
-    /// Recent requests.
+    /// This gateway's recent requests, from its audit log.
     Audit,
     /// Explains whether a user may perform an action.
     Explain,
@@ -45,7 +43,7 @@ pub enum NodeAction {
     Replace,
     /// Remove the node permanently.
     Remove,
-    /// Return to service a node that was marked out, that is, excluded from data placement.
+    /// Cancel the node's *out* mark, which excludes it from data placement.
     ReturnToService,
 }
 

@@ -1,4 +1,5 @@
-//! Admin endpoints for metadata replicas and backups, and for the cluster's deployment type.
+//! Admin endpoints for metadata replicas and backups, and for reporting how the cluster was
+//! deployed.
 
 use crate::response::ApiError;
 use serde::Serialize;

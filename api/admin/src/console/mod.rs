@@ -1,5 +1,5 @@
-//! The console's listener. It serves the console's pages without authentication. It also serves the
-//! S3, IAM, STS and admin APIs, which require authentication.
+//! Request handling for the web console's port. The port serves the console's pages without
+//! authentication. It also serves the S3, IAM, STS and admin APIs, which require authentication.
 //!
 //! The pages and the APIs share one origin, so that the pages need no cross-origin requests. Stored
 //! objects are served from that origin too, so their responses must enable the browser's sandbox.
@@ -78,9 +78,9 @@ impl Console {
         }
     }
 
-    /// Serves a request for a console page or for the sign-in flow, and rejects requests that would
-    /// load a stored object as a script. Returns `None` for other S3 and API requests, which the
-    /// caller handles. `is_tls` says whether the browser used TLS.
+    /// Serves a request for a console page or for the sign-in flow. Rejects a request that would
+    /// load a stored object as a script. Returns `None` for all other S3 and API requests, which
+    /// the caller must handle. `is_tls` says whether the browser used TLS.
     pub async fn serve_page(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
         let path = parts.uri.path();
         if is_browser_request_for_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {

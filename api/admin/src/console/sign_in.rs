@@ -1,9 +1,11 @@
-//! Console sign-in with an identity provider. The browser is redirected to the provider and comes
-//! back with an ID token. The console page then exchanges the token for credentials through STS.
+//! Console sign-in with an OpenID Connect identity provider. The browser is redirected to the
+//! provider and comes back with an ID token. The console page then exchanges the token for
+//! credentials through STS.
 //!
-//! The gateway makes no access decision during sign-in, and keeps no state about it: the handler of
-//! the provider's callback derives everything that it needs from a secret in a cookie. Any gateway
-//! with the same configuration can therefore finish a sign-in that another gateway started.
+//! The gateway makes no access decision during sign-in, and stores no sign-in state. When the
+//! provider redirects the browser back, the gateway derives everything that it needs from a secret
+//! in a cookie. Any gateway with the same configuration can therefore finish a sign-in that another
+//! gateway started.
 
 use super::{OAuthClient, PAGES_PREFIX, redirect};
 use crate::sts::oidc::Issuers;

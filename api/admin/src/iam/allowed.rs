@@ -9,8 +9,8 @@ use tenfour_metadata_client::api::Config;
 use tenfour_ops::requester::iam_directory;
 
 /// Returns the IAM actions that the caller may perform. The query parameters `user`, `group` and
-/// `role` name the resources on which the actions are checked. They default to the caller, `*` and
-/// `*`.
+/// `role` name the resources on which the actions are checked. `user` defaults to the caller.
+/// `group` and `role` default to `*`.
 pub fn allowed_actions(call: &Call, identity: &Identity, config: &Config) -> Vec<String> {
     let parameter_names = [
         ("user", "UserName"),

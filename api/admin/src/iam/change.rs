@@ -1,5 +1,6 @@
 //! Applies changes to users, groups, roles and policies with optimistic concurrency. A change is
-//! computed from the latest revision, and is committed only if that revision is still the latest.
+//! computed from the latest revision of the IAM data, and is committed only if that revision is
+//! still the latest.
 
 use super::view::{CallContext, GeneratedValues};
 use crate::ApiHandler;
@@ -74,7 +75,7 @@ fn throttling_error() -> ApiError {
     ApiError::new("Throttling", 400, message)
 }
 
-/// Submits a change. Returns false if a conflicting change was committed first.
+/// Returns false if a conflicting change was committed first.
 async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<bool, ApiError> {
     for _ in 0..ATTEMPTS_MAX {
         match backend
@@ -97,8 +98,8 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             }
             Err(error) => return Err(error.into()),
         }
-        // The conflict may be with an earlier attempt of this same command, which was committed but
-        // whose response was lost. If the change is already applied, submit it again. That alters
+        // The conflict may be with this same change: an earlier attempt may have been committed,
+        // and its response lost. If the change is already applied, submit it again. That alters
         // nothing, but the response confirms that the change is in effect on all gateways.
         let config = backend.refresh_config().await?;
         if !is_applied(&change, &config) {

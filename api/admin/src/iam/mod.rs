@@ -43,7 +43,7 @@ enum Handler {
 type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 
 /// Returns false if the call was signed with temporary credentials from `GetSessionToken` or
-/// `GetFederationToken`. With access to IAM, such a session could create an access key that
+/// `GetFederationToken`. If such a session could use IAM, it could create an access key that
 /// outlives the session. AWS allows such calls only with MFA.
 pub fn may_use_iam(call: &Call) -> bool {
     !matches!(

@@ -3,13 +3,11 @@
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 
-/// Default page size.
 const DEFAULT_PAGE_SIZE: usize = 100;
-/// Maximum page size.
 const MAX_PAGE_SIZE: usize = 1000;
 
-/// Renders one page of a list. `items` pairs each item with its name. Items are sorted by
-/// lowercased name, and the marker is the last such name on the page.
+/// Renders one page of a list. `items` pairs each item with its name. Items are sorted by their
+/// names in lower case. The page's `Marker` is its last name, also in lower case.
 pub fn render_page<T>(
     ctx: &CallContext<'_>,
     list_name: &str,

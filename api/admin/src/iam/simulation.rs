@@ -8,7 +8,7 @@ use tenfour_access::{
     matching_statements,
 };
 
-/// Maximum number of action and resource combinations per call.
+/// Maximum number of (action, resource) pairs per call.
 const EVALUATIONS_MAX: usize = 1_000;
 
 pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
@@ -86,8 +86,8 @@ fn render_evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
 }
 
 /// Renders the name and type of the policy that contains a statement. Both are parsed from
-/// `statement.policy`, the human-readable label that appears in authorization decisions, such as
-/// `policy P of the user alice`.
+/// `statement.policy`. That field is the human-readable label used in authorization decisions, such
+/// as `policy P of the user alice`.
 fn render_source_policy(statement: &MatchedStatement<'_>) -> Xml {
     let policy_label = statement
         .policy

@@ -137,9 +137,9 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-/// Returns an empty list for an unsupported user feature, such as MFA devices. IAM tools list a
-/// user's MFA devices, certificates and so on before deleting the user, so these calls must
-/// succeed.
+/// Returns an empty list for an unsupported user feature, such as MFA devices. The call must
+/// succeed, because IAM tools list a user's MFA devices, certificates and so on before they delete
+/// the user.
 fn empty_list_for_user(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml, ApiError> {
     if !ctx.targets_root() {
         requested_user(ctx)?;

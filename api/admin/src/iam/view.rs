@@ -14,8 +14,8 @@ use tenfour_ops::now_ms;
 const ID_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
-/// Maximum number of the call's tags that become `aws:RequestTag` condition keys. Ignoring the rest
-/// is safe, because every operation rejects a call with more tags.
+/// Maximum number of tags in a call that become `aws:RequestTag` condition keys. Ignoring further
+/// tags is safe, because every operation rejects a call that exceeds this limit.
 const REQUEST_TAGS_MAX: usize = 50;
 
 /// Random values and a timestamp for entities that an operation creates. Generated once per call,
@@ -48,8 +48,8 @@ fn random_string(alphabet: &[u8], length: usize) -> String {
     chars.map(|byte| char::from(*byte)).collect()
 }
 
-/// The kind of resource against which an operation is authorized, and the parameter that names the
-/// resource.
+/// The kind of resource that an operation's authorization checks. Each variant's comment names the
+/// call parameter that identifies the resource.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ResourceKind {
     /// No particular resource (`*`).
@@ -66,11 +66,11 @@ pub enum ResourceKind {
     Provider,
     /// The user who owns `AccessKeyId`.
     AccessKeyOwner,
-    /// The user or role in `PolicySourceArn`.
+    /// The user or role in `PolicySourceArn`, whose policies `SimulatePrincipalPolicy` evaluates.
     PolicySource,
 }
 
-/// Parses a `PolicySourceArn` into the user or role whose policies are simulated.
+/// Parses a `PolicySourceArn` into the user, group or role whose policies are simulated.
 pub fn parse_policy_source_arn(arn: &str) -> PolicyHolder<'_> {
     let name = arn.rsplit('/').next().unwrap_or_default();
     if arn.contains(":user/") {
@@ -97,7 +97,6 @@ impl<'a> CallContext<'a> {
         self.call.parameters.get(name)
     }
 
-    /// Returns the value of a required parameter.
     pub fn required(&self, name: &str) -> Result<&'a str, ApiError> {
         self.call.parameters.required(name)
     }

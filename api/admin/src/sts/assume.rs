@@ -66,8 +66,9 @@ pub struct RoleSessionRequest<'a> {
     session_name: &'a str,
     pub tags: SessionTags,
     pub source_identity: Option<String>,
-    /// Condition keys that the new session takes over from the caller: the transitive tags and
-    /// source identity of its current session, or claims of its web identity token.
+    /// Condition keys that the new session inherits from the caller. If the caller has a session,
+    /// these are its transitive tags and its source identity. If the caller presents a web identity
+    /// token, these are claims from the token.
     pub inherited_condition_keys: Vec<(String, String)>,
 }
 
@@ -103,7 +104,6 @@ pub struct RoleCaller<'a> {
     pub call: &'a Call,
     /// The caller's principal and policies.
     pub identity: &'a Identity,
-    /// Condition keys for policy evaluation.
     pub condition_context: Context,
     /// The IAM action, such as `sts:AssumeRole`.
     pub action: &'static str,
@@ -114,7 +114,6 @@ pub struct RoleCaller<'a> {
 /// A new role session.
 pub struct AssumedRole {
     issued_credentials: IssuedCredentials,
-    /// The assumed-role ARN.
     arn: String,
     /// `role-id:session-name`.
     assumed_role_id: String,
@@ -241,7 +240,8 @@ impl RoleCaller<'_> {
         Ok(duration_s)
     }
 
-    /// Evaluates the role's trust policy together with the caller's policies.
+    /// Evaluates the role's trust policy together with the caller's policies, and records the
+    /// decision for the audit log.
     fn check_allowed(
         &self,
         action: &str,

@@ -39,7 +39,7 @@ pub struct IssuedCredentials {
 }
 
 /// Returns the latest configuration and the session keyring, which holds the cluster-wide secret.
-/// Creates the secret if it does not exist yet.
+/// First creates the secret if it does not exist yet.
 pub async fn latest_config_and_keyring(
     backend: &dyn Backend,
 ) -> Result<(Arc<Config>, Arc<SessionKeyring>), ApiError> {
@@ -73,8 +73,8 @@ pub async fn latest_config_and_keyring(
     ))
 }
 
-/// Issues temporary credentials. The session token records the version of `config`, under which the
-/// call was authorized.
+/// Issues temporary credentials. `config` is the configuration under which the call was authorized.
+/// The session token records its version.
 pub fn issue_credentials(
     config: &Config,
     keyring: &SessionKeyring,

@@ -15,7 +15,8 @@ const POLICY_ARNS_MAX: usize = 10;
 const TAGS_MAX: usize = 50;
 /// Prefix of the condition keys for session tags.
 pub const PRINCIPAL_TAG_PREFIX: &str = "aws:PrincipalTag/";
-/// Condition key for the source identity, which chained sessions always inherit.
+/// Condition key for the source identity. A chained session (one that another session created by
+/// assuming a role) always inherits it.
 pub const SOURCE_IDENTITY_KEY: &str = "aws:SourceIdentity";
 
 /// Builds a `ValidationError` in AWS's format.

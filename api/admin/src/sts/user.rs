@@ -1,5 +1,5 @@
-//! STS operations that assume no role: they return the caller's identity, or temporary credentials
-//! derived from that identity.
+//! STS operations that do not involve a role. They return the caller's identity, or temporary
+//! credentials derived from that identity.
 
 use super::super::ApiHandler;
 use super::super::call::Call;
@@ -107,10 +107,10 @@ pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, 
     );
     if let Err(denial_error) = caller::authorize(call, &identity, ACTION, &arn, &condition_context)
     {
-        // The caller has no explicit allow for this action. A user that can own buckets may still
-        // delegate a subset of its own permissions through session policies. But that user could
-        // pick a federated user name to which some policy grants access. Mark the name as
-        // unauthorized, so that such grants do not apply to the session.
+        // No policy explicitly allows this action. A user that can own buckets may still use
+        // session policies to delegate some of its own permissions. However, that user could pick a
+        // federated user name to which some policy grants access. Mark the name as unauthorized, so
+        // that such grants do not apply to the session.
         if policies.is_empty() || requester.authorize(&config, ACTION, &arn).is_err() {
             return Err(denial_error);
         }

@@ -21,8 +21,8 @@ use tenfour_ops::requester::iam_directory;
 const TAGS_CLAIM: &str = "https://aws.amazon.com/tags";
 /// Claim that carries the source identity.
 const SOURCE_IDENTITY_CLAIM: &str = "https://aws.amazon.com/source_identity";
-/// Claims that describe the token itself, and are not copied to condition keys. (The audience has
-/// its own condition keys.)
+/// Claims that describe the token itself. They do not become condition keys, except that
+/// `claims_to_condition_keys` handles the audience (`aud`, `azp`) separately.
 const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "azp", "aud"];
 
 /// Handles `AssumeRoleWithWebIdentity`. The call is unsigned: the token authenticates the caller.
@@ -117,9 +117,9 @@ fn to_api_error(error: TokenError) -> ApiError {
     ApiError::new(code, 400, error.to_string())
 }
 
-/// Converts claims to condition keys such as `id.example/realm:sub`. If the token has an authorized
-/// party (`azp`), the `aud` key holds that party and the `oaud` key holds the original audience, as
-/// in AWS.
+/// Converts claims to condition keys named `<provider>:<claim>`, such as `id.example/realm:sub`. As
+/// in AWS, if the token has an authorized party (`azp`), the `aud` key holds that party and the
+/// `oaud` key holds the token's `aud` claim.
 fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String, String)> {
     let mut condition_keys = Vec::new();
     let mut add_claim = |claim: &str, values: Vec<String>| {

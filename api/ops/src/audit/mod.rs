@@ -1,9 +1,10 @@
 //! The audit log: one JSON line per request. A request that touches several objects has one line
-//! per object. A line records the principal, source address, action, decision and result.
+//! per object. A line records the principal, source address, action, authorization decision and
+//! result.
 //!
 //! A request appends its line to an in-memory queue and does not wait for the write. A single task
-//! writes the queue to the audit target (a file, syslog or a webhook), and retries until the write
-//! succeeds. By default, lines are dropped and counted when the queue is full. With
+//! writes the queued lines to the audit target (a file, syslog or a webhook), and retries until the
+//! write succeeds. By default, lines are dropped and counted when the queue is full. With
 //! `OnFailure::Reject`, the gateway instead rejects requests before the queue fills up.
 //!
 //! Lines never contain secrets: no signatures, tokens or query strings.
@@ -92,10 +93,11 @@ pub enum AuditError {
 #[derive(Clone, Default)]
 pub struct AuditLog {
     active_log: Option<Arc<ActiveLog>>,
-    /// Recent requests, if they are kept for the console.
+    /// Recent requests, which the web console displays. `None` unless `with_recent_requests` was
+    /// called.
     recent_requests: Option<Arc<RecentRequests>>,
-    /// Number of lines dropped from bucket access logs. It is kept outside `active_log`, because bucket
-    /// access logs work even without an audit target.
+    /// Number of lines dropped from S3 server access logs (see [`buckets`]). It is kept outside
+    /// `active_log`, because those logs work even without an audit target.
     access_log_lines_dropped: Arc<AtomicU64>,
 }
 
@@ -137,7 +139,8 @@ impl AuditLog {
         }
     }
 
-    /// Returns the log lines of the `limit` most recent requests, or `None` if they are not kept.
+    /// Returns the log lines of the `limit` most recent requests, or `None` if this log does not
+    /// keep recent requests.
     pub fn recent_requests(&self, limit: usize) -> Option<Vec<String>> {
         self.recent_requests
             .as_ref()
@@ -159,9 +162,9 @@ impl AuditLog {
         })
     }
 
-    /// Logs a request. Each of `entries` describes one object that the request touched, and becomes
-    /// one line. Without entries, logs `request_record` alone. Only the first line includes the
-    /// byte counts.
+    /// Logs a request. Each entry describes one object that the request touched, and becomes one
+    /// line. If `entries` is empty, logs `request_record` alone. Only the first line includes the
+    /// request's byte counts.
     pub fn write_entries(&self, request_record: &Record<'_>, entries: &[Entry]) {
         if entries.is_empty() {
             self.write(request_record);

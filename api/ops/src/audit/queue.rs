@@ -15,17 +15,16 @@ const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 #[derive(Default)]
 pub(super) struct Queue {
     pending: Mutex<PendingLines>,
-    /// Set with `OnFailure::Reject`. The lines of admitted requests are then never dropped, even if
-    /// they exceed the queue's capacity (one multi-object delete can produce 1,000 lines). Only the
-    /// rejection of new requests limits the queue's size.
+    /// `true` with `OnFailure::Reject`. The lines of admitted requests are then never dropped, even
+    /// if they exceed the queue's capacity (one multi-object delete can produce 1,000 lines). The
+    /// queue is bounded only because new requests are rejected.
     is_lossless: bool,
-    /// Wakes the writer.
     writer_wakeup: Notify,
-    /// Whether the last write to the target failed.
+    /// Whether the last write to the audit target (file, syslog or webhook) failed.
     pub(super) is_failing: AtomicBool,
-    /// Number of lines written to the target.
     pub(super) lines_written: AtomicU64,
-    /// Number of lines dropped.
+    /// Number of lines that did not fit, arrived after `close`, or were rejected by the audit
+    /// target.
     pub(super) lines_dropped: AtomicU64,
 }
 
@@ -43,9 +42,10 @@ impl Queue {
         }
     }
 
-    /// Appends a newline-terminated line, or drops it if the queue is full or closed. For a
-    /// low-priority line, which records a request rejected because the log was unavailable, the
-    /// queue counts as full at `ADMISSION_BYTES_MAX`.
+    /// Appends a newline-terminated line, or drops it if the queue is full or closed.
+    ///
+    /// A line is low priority if it records a request that was rejected because the log was
+    /// unavailable. Such a line is dropped if it would grow the queue beyond `ADMISSION_BYTES_MAX`.
     pub(super) fn push(&self, line: &str, is_low_priority: bool) {
         let max_bytes = match (is_low_priority, self.is_lossless) {
             (true, _) => ADMISSION_BYTES_MAX,

@@ -41,9 +41,9 @@ impl RecentRequests {
     /// Adds a request, evicting the oldest if the buffer is full. Successful admin API reads are
     /// skipped, because the console's polling would crowd out all other requests.
     pub(super) fn push(&self, record: &Record<'_>) {
-        // A path that starts with `/-/` is either an admin API path or, in a virtual-hosted bucket,
-        // an object key. Requests for objects are authorized with `s3:` actions, and admin requests
-        // with `tenfour:` actions or none.
+        // Distinguish admin API requests from object requests. In a virtual-hosted bucket, the path
+        // of an object can also start with `/-/`. Object requests are authorized with `s3:`
+        // actions. Admin requests have a `tenfour:` action or no action.
         let has_admin_action_or_none = record
             .verdict
             .is_none_or(|verdict| verdict.action.starts_with("tenfour:"));

@@ -8,44 +8,45 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-/// Maximum length in bytes of a path or resource field. The limit is enough for a percent-encoded
-/// 1,024-byte key, yet keeps lines short, because many syslog servers truncate messages at 8 KiB.
+/// Maximum length in bytes of a path or resource field. It fits a percent-encoded 1,024-byte object
+/// key. It is no larger because many syslog servers truncate messages at 8 KiB.
 pub(super) const FIELD_BYTES_MAX: usize = 3200;
 /// Maximum length in bytes of short fields, such as user agents, version ids and decision reasons.
 pub(super) const SHORT_FIELD_BYTES_MAX: usize = 400;
 /// Maximum length of the HTTP method, since clients can send arbitrary method names.
 pub(super) const METHOD_BYTES_MAX: usize = 32;
 
-/// The audit record of one request.
+/// One line of the audit log.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
     /// Arrival time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The request id returned to the client.
     pub request_id: &'a str,
-    /// Zero-based position of this line among the request's lines.
+    /// Zero-based position of this record among the request's records. A request that touches
+    /// several objects has one record per object.
     pub entry_index: usize,
     /// The client's address, if known.
     pub client_ip: Option<IpAddr>,
     /// `http`, `http+verbs` (an HTTP request whose body was transferred by RDMA), or `rdma` (a
-    /// request of the native protocol).
+    /// request in Tenfour's native RDMA protocol).
     pub transport: &'a str,
     /// The access key that signed the request.
     pub access_key: Option<&'a str>,
-    /// The authorization decision.
+    /// The principal, action and resource that were authorized, and the resulting decision.
     pub verdict: Option<&'a Verdict>,
     /// The id of the object version that the request acted on, if known.
     pub version_id: Option<&'a str>,
     /// The HTTP method or the RDMA operation; empty if unknown.
     pub method: &'a str,
-    /// The path, with no query; empty over RDMA.
+    /// The URL path, without the query. Empty for the native RDMA protocol.
     pub path: &'a str,
     /// For an admin command, its arguments as JSON, without secrets.
     pub arguments: Option<&'a str>,
-    /// The response status. `None` if the client disconnected before the response, or if a request
-    /// over RDMA failed.
+    /// The HTTP status. `None` if the client disconnected before the response, or if a native RDMA
+    /// request failed.
     pub status: Option<u16>,
-    /// The S3 error code.
+    /// The S3 error code, such as `AccessDenied`.
     pub error: Option<&'a str>,
     /// Size of the request body, if it was received completely.
     pub bytes_in: Option<u64>,

@@ -1,5 +1,5 @@
-//! Sends audit lines as syslog messages (RFC 5424), either as datagrams or with a length prefix
-//! over TCP (RFC 6587).
+//! Sends audit lines as syslog messages (RFC 5424). UDP and Unix sockets carry one message per
+//! datagram. Over TCP, each message has a length prefix (RFC 6587).
 //!
 //! Syslog has no acknowledgements, so messages sent just before a connection breaks may be lost.
 

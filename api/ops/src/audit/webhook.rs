@@ -1,10 +1,10 @@
 //! Sends audit lines to a webhook in batches. Each batch is a POST with a JSON array.
 //!
-//! If the webhook rejects a batch, the batch may have been too large, so its lines are retried in
-//! smaller batches. If the webhook rejects a single line, the status code does not reliably say
-//! why, so the sink posts an empty array as a probe. If the probe is accepted, the line is at fault
-//! and is dropped. Otherwise the webhook is rejecting every request (for example, because of a
-//! wrong token), and all lines stay queued until it recovers.
+//! A rejected batch may have been too large, so its lines are retried in smaller batches. If the
+//! webhook rejects even a single line, the status code does not reliably say why. [`WebhookSink`]
+//! then posts an empty array as a probe. If the probe is accepted, the line is at fault and is
+//! dropped. Otherwise the webhook is rejecting every request (for example, because of a wrong
+//! token), and all lines stay queued until it recovers.
 
 use super::AuditError;
 use bytes::Bytes;
@@ -14,19 +14,19 @@ use tenfour_outbound::events::{SendError, Token};
 /// Maximum size of a batch, unless it consists of a single longer line.
 const POST_BYTES_MAX: usize = 1 << 20;
 
-/// The result of a write to the audit target. Each variant holds the number of input bytes
-/// consumed.
+/// The result of writing audit lines to a file, syslog server or webhook. Each variant holds the
+/// number of bytes consumed from the start of the lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteOutcome {
     Written(usize),
-    /// The audit target will never accept these lines, so they are dropped.
+    /// The destination will never accept these lines, so they are dropped.
     Rejected(usize),
 }
 
 pub(super) struct WebhookSink {
     webhook: Webhook,
-    /// Size limit of the next batch. Set to half of a rejected batch's size, and increased
-    /// gradually with each accepted batch.
+    /// Size limit of the next batch, in bytes. Set to half of a rejected batch's size, and
+    /// increased gradually with each accepted batch.
     batch_bytes_max: usize,
 }
 
@@ -66,7 +66,7 @@ impl WebhookSink {
     }
 }
 
-/// Returns as many whole lines as fit in `batch_bytes_max`, but at least one.
+/// Returns as many whole lines as fit in `max_bytes`, but at least one.
 fn whole_lines_within(lines: &[u8], max_bytes: usize) -> &[u8] {
     if lines.len() <= max_bytes {
         return lines;
@@ -102,7 +102,7 @@ mod tests {
 
     type ReceivedBodies = Arc<Mutex<Vec<String>>>;
 
-    /// Starts a server that accepts bodies of up to `batch_bytes_max`. If `batch_bytes_max` is `None`, the
+    /// Starts a server that accepts bodies of up to `max_bytes`. If `max_bytes` is `None`, the
     /// server rejects every request.
     async fn mock_server(max_bytes: Option<usize>) -> (WebhookSink, ReceivedBodies) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

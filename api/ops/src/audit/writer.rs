@@ -1,5 +1,5 @@
-//! The task that drains the queue to the audit target in batches, retrying until each write
-//! succeeds.
+//! The task that drains the queue of audit lines to the audit target (a file, syslog server or
+//! webhook). It writes in batches, and retries each write until it succeeds.
 
 use super::file::LogFile;
 use super::queue::Queue;

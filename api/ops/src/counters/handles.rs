@@ -1,6 +1,8 @@
-//! Counters for object handles, which native clients open to read an object repeatedly, and for the
-//! copies of objects that the gateway loads into memory so that clients can read them with
-//! one-sided RDMA.
+//! Counters for object handles and in-memory object copies.
+//!
+//! A client of the native RDMA protocol opens a handle to read an object repeatedly. The gateway
+//! can also load a copy of the object into memory, so that the client can read it with one-sided
+//! RDMA.
 
 use std::sync::atomic::AtomicU64;
 
@@ -10,7 +12,7 @@ pub struct HandleCounters {
     pub open_handles: AtomicU64,
     /// Total size of the objects that open handles refer to.
     pub open_pinned_bytes: AtomicU64,
-    /// Gateway memory used by object copies for one-sided reads.
+    /// Gateway memory currently used by in-memory object copies.
     pub open_loaded_bytes: AtomicU64,
     pub opened_handles: AtomicU64,
     /// Opens that were rejected because they exceeded a user's limits.

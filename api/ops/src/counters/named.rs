@@ -8,8 +8,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// While the map is full, eviction is attempted only once per this many lookups of unknown names,
-/// because eviction is too slow to run on every request.
+/// While the map is full, eviction is attempted once per this many misses (lookups of unknown
+/// names). Eviction is too slow to run on every request.
 const MISSES_PER_EVICTION_ATTEMPT: usize = 1000;
 
 type CounterMap<T> = HashMap<Box<str>, Arc<T>>;

@@ -13,8 +13,8 @@ pub enum Operation {
     CopyObject,
     DeleteObject,
     DeleteObjects,
-    /// `POST ?bundle`, which reads many objects in one request. Each of its keys also counts as a
-    /// `GetObject` that transferred zero bytes.
+    /// `POST ?bundle`, an S3 extension that reads many objects in one request. Each of its keys
+    /// also counts as a `GetObject` that transferred zero bytes.
     Bundle,
     CreateMultipartUpload,
     UploadPart,

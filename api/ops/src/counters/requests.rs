@@ -26,7 +26,7 @@ pub enum RequestTransport {
     Http,
     /// HTTP, with the body transferred by RDMA.
     HttpWithRdmaBody,
-    /// The native protocol.
+    /// Tenfour's native RDMA protocol.
     Rdma,
 }
 
@@ -36,9 +36,9 @@ const TRANSPORT_NAMES: [&str; 3] = ["http", "http+verbs", "rdma"];
 /// Counts requests since the gateway's start.
 #[derive(Debug)]
 pub struct RequestCounters {
-    /// Latency by operation, status class and transport.
+    /// Latency histograms, as a flattened array indexed by `[operation][status class][transport]`.
     latencies: Box<[Histogram]>,
-    /// Traffic by operation and transport.
+    /// Traffic counters, as a flattened array indexed by `[operation][transport]`.
     traffic: Box<[TrafficCounters]>,
     errors_by_code: NamedCounters<AtomicU64>,
     counters_by_bucket: NamedCounters<BucketCounters>,
@@ -114,9 +114,9 @@ impl RequestCounters {
         self.max_buckets.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns the counters of the bucket `name`, which must exist, and creates them if necessary.
-    /// Returns `None` if the limit on per-bucket counters is reached. To make space, evicts the
-    /// counters of buckets for which `bucket_exists` is false.
+    /// Returns the counters of an existing bucket, creating them if necessary. If the limit on
+    /// per-bucket counters is reached, tries to evict the counters of deleted buckets, as reported
+    /// by `bucket_exists`. Returns `None` if that frees no space.
     pub fn bucket_counters(
         &self,
         name: &str,

@@ -1,7 +1,7 @@
 //! Keeps the slowest requests of the last one to two minutes, with the details that an operator
 //! needs to trace them.
 //!
-//! Passing a request that is not among the slowest to `record` costs only two atomic loads.
+//! For a request that is not among the slowest, `record` costs only two atomic loads.
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -97,7 +97,7 @@ impl SlowRequestLog {
         requests
     }
 
-    /// Starts a new window if the current one has ended. `current_and_previous_window` is `[current, previous]`.
+    /// Starts a new window if the current one has ended. `windows` is `[current, previous]`.
     fn rotate_windows(&self, windows: &mut [Vec<SlowRequest>; 2], now_ms: u64) {
         let window_end_ms = self.window_end_ms.load(Ordering::Relaxed);
         if now_ms < window_end_ms {

@@ -9,7 +9,8 @@ use tenfour_types::{BucketName, Level};
 /// Key under which the default encryption rule is stored in a bucket's settings.
 pub const DOCUMENT_NAME: &str = "encryption";
 
-/// From this cluster feature level on, every gateway enforces [`DefaultEncryptionRule::blocks_customer_keys`].
+/// The lowest cluster feature level at which every gateway enforces
+/// [`DefaultEncryptionRule::blocks_customer_keys`].
 pub const BLOCKED_ENCRYPTION_TYPES_LEVEL: Level = Level(4);
 
 /// A bucket's default encryption rule. `DefaultEncryptionRule::default()` means SSE-S3.
@@ -20,7 +21,7 @@ pub struct DefaultEncryptionRule {
     pub is_kms: bool,
     /// The SSE-KMS key id; `None` for the cluster's default key.
     pub key_id: Option<String>,
-    /// `BucketKeyEnabled`, as set by and reported to clients.
+    /// S3's `BucketKeyEnabled` setting.
     pub bucket_key: bool,
     /// Whether writes with SSE-C are denied; `None` if the configuration has no
     /// `BlockedEncryptionTypes`.
@@ -45,7 +46,6 @@ impl DefaultEncryptionRule {
         Self::from_settings(&config.bucket_settings(config.buckets.get(bucket)?.id))
     }
 
-    /// Serializes the rule for storage.
     pub fn to_text(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }

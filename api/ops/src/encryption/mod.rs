@@ -48,12 +48,14 @@ pub struct WriteEncryption {
     /// The SSE-KMS key name exactly as the client specified it. The object stores the resolved key
     /// id instead.
     requested_kms_key_name: Option<String>,
-    /// The bucket's default encryption rule when the write started. The write fails if that rule
-    /// changes before the commit. `None` if the write does not depend on the rule, because the
-    /// request chose SSE-S3 or SSE-KMS itself or belongs to an existing upload. `Some(None)` if the
-    /// bucket had no rule.
+    /// The bucket's default encryption rule when the write started, or `Some(None)` if the bucket
+    /// had no rule. The write fails if the rule changes before the commit.
+    ///
+    /// `None` if the write does not depend on the rule: the request chose SSE-S3 or SSE-KMS itself,
+    /// or belongs to an existing multipart upload.
     bucket_rule_at_start: Option<Option<DefaultEncryptionRule>>,
-    /// The requester's authorization to use the key; `None` for the gateway's own writes.
+    /// The requester's authorization to use the key that wraps the data key. `None` for the
+    /// gateway's own writes.
     key_authorization: Option<KeyAuthorization>,
 }
 
@@ -210,8 +212,8 @@ impl WriteEncryption {
     }
 
     /// Prepares to complete a multipart upload that uses `encryption`. Runs the same key checks as
-    /// `for_part`, because the object would be unreadable if the key were unusable. An SSE-C key is
-    /// not checked, because a completion request does not carry one.
+    /// `for_part`, because an unusable key would make the object unreadable. Skips the checks for
+    /// SSE-C, because a completion request carries no customer key.
     pub async fn for_completion(
         backend: &dyn Backend,
         access_request: &AccessRequest,
@@ -266,7 +268,8 @@ impl WriteEncryption {
     }
 
     /// Wraps `authorizer` with further checks: the bucket's default encryption must be unchanged,
-    /// the key must still be usable, and the requester must still be allowed to use it.
+    /// the encryption key must still be usable, and the requester must still be allowed to use that
+    /// key.
     pub fn guard_authorizer<'a>(&'a self, authorizer: &'a dyn Authorize) -> EncryptionGuard<'a> {
         let encryption = self
             .data_key_and_params
@@ -320,8 +323,8 @@ impl WriteEncryption {
     }
 }
 
-/// Fails if the bucket blocks SSE-C writes. Otherwise, returns the bucket's default encryption
-/// rule, as it was at the time of the check.
+/// Fails if the bucket blocks SSE-C writes. Otherwise, returns the bucket's default encryption rule
+/// that was checked.
 async fn check_sse_c_allowed(
     backend: &dyn Backend,
     bucket: &BucketName,
@@ -341,8 +344,9 @@ async fn check_sse_c_allowed(
     }
 }
 
-/// Returns the rule for buckets that have none: SSE-S3 if `encrypt_by_default` is set and the
-/// cluster's feature level supports encryption, and otherwise `None`.
+/// Returns the default encryption for buckets that have no rule of their own. This is SSE-S3 if
+/// `encrypt_by_default` is set and the cluster's feature level supports encryption. Otherwise it is
+/// `None`.
 pub fn fallback_encryption_rule(backend: &dyn Backend) -> Option<DefaultEncryptionRule> {
     (backend.encryption_settings().encrypt_by_default
         && backend.feature_level() >= OBJECT_VERSIONING_LEVEL)
@@ -418,7 +422,8 @@ pub async fn unlock(
 }
 
 /// Checks that the requester may see the checksums of an encrypted object. Fails with the same
-/// errors as a read of the data, but does not ask a key service to unwrap the key.
+/// errors as a read of the data, but does not ask the key management service to unwrap the data
+/// key.
 pub async fn check_checksum_access(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -454,8 +459,8 @@ pub fn may_decrypt(
             .is_key_disabled(&backend.config(), encryption)
 }
 
-/// Whether a response may include an object's checksums although the client did not request them.
-/// With SSE-KMS, that requires permission to use the key, and a usable key. Uses only cached state.
+/// Whether a response may include checksums that the client did not ask for. With SSE-KMS, the key
+/// must be usable and the requester must have permission to use it. Uses only cached state.
 pub fn may_reveal_checksums(
     backend: &dyn Backend,
     access_request: &AccessRequest,

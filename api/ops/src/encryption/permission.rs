@@ -1,5 +1,5 @@
-//! Authorizes the use of keys that the keyring marks as restricted. As with AWS KMS, using such a
-//! key requires KMS permissions in addition to the S3 permissions.
+//! Authorizes the use of SSE-KMS keys that are marked as restricted in the cluster's keyring. As
+//! with AWS KMS, using such a key requires KMS permissions in addition to the S3 permissions.
 
 use crate::requester::{AccessRequest, Requester};
 use crate::transfer::AccessError;
@@ -36,8 +36,8 @@ pub(super) async fn authorize_key_actions(
     }
 }
 
-/// Whether the cached configuration allows `actions` on the key. This check is not recorded in the
-/// audit log.
+/// Whether the cached configuration allows `actions` on the object's encryption key. This check is
+/// not recorded in the audit log.
 pub(super) fn is_allowed(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -69,8 +69,8 @@ fn check_key_permissions(
     }
 }
 
-/// A write's authorization to use a key. It is rechecked against each newer configuration until the
-/// write commits.
+/// A write's authorization to use an SSE-KMS key. It is rechecked against each newer configuration
+/// until the write commits.
 pub(super) struct KeyAuthorization {
     pub(super) keys: Arc<KeyManager>,
     pub(super) requester: Requester,
@@ -93,7 +93,6 @@ impl KeyAuthorization {
         })
     }
 
-    /// Reauthorizes the actions against `config`.
     pub(super) fn check(
         &self,
         config: &Config,

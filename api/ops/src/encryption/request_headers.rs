@@ -67,8 +67,10 @@ pub fn conflicting_modes_error() -> Rejection {
 }
 
 /// Parses the encryption that a request specifies for a new object. Returns `None` if it specifies
-/// none. `is_connection_secure` is true if the connection may carry an SSE-C key: it is encrypted,
-/// or `allow_sse_c_over_http` is set.
+/// none.
+///
+/// An SSE-C key is accepted only if `is_connection_secure` is true. The caller sets it if the
+/// connection is encrypted, or if the `allow_sse_c_over_http` option is on.
 pub fn parse_for_write<T: AsRef<str>>(
     get_header: impl Fn(&str) -> Option<T>,
     is_connection_secure: bool,

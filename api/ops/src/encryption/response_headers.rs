@@ -9,11 +9,10 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use tenfour_kms::CustomerKey;
 use tenfour_types::{Encryption, EncryptionKind};
 
-/// A header and its value.
 pub type Header = (&'static str, String);
 
-/// Returns the encryption headers that every response about an object includes. For SSE-C, the
-/// response repeats the MD5 of `customer_key`, the key that the request supplied.
+/// Returns the encryption headers that every response about an object includes. For SSE-C, they
+/// include the MD5 of `customer_key`, the key that the request supplied.
 pub fn for_object(
     encryption: Option<&Encryption>,
     customer_key: Option<&CustomerKey>,

@@ -47,8 +47,8 @@ impl Source for KeyedSource<'_> {
         self.data_key.map(|(key, _)| key)
     }
 
-    /// True for SSE-KMS and SSE-C. Their ETag must not be the plaintext's MD5, which would let
-    /// someone without the key confirm a guess of the contents.
+    /// True for SSE-KMS and SSE-C. With these, the ETag must not be the MD5 of the plaintext. Such
+    /// an ETag would let someone without the key confirm a guess of the contents.
     fn hides_md5(&self) -> bool {
         self.data_key
             .is_some_and(|(_, kind)| kind != EncryptionKind::S3)
@@ -62,7 +62,7 @@ impl Source for KeyedSource<'_> {
 /// Wraps a write's authorizer, and rejects the write if the bucket's default encryption has changed
 /// since the write started. Without this check, a gateway with a stale configuration could store
 /// plaintext after a `PutBucketEncryption` request has succeeded. The guard also rechecks that the
-/// key is usable and that the requester may use it.
+/// SSE-KMS key is usable and that the requester may use it.
 pub struct EncryptionGuard<'a> {
     inner: &'a dyn Authorize,
     bucket_rule_at_start: Option<&'a Option<DefaultEncryptionRule>>,

@@ -45,7 +45,7 @@ impl Filter {
     }
 }
 
-/// Returns the first midnight at or after the time that is `days` days after `time_ms`.
+/// Adds `days` days to `time_ms`, and rounds the result up to midnight.
 fn expiry_midnight(time_ms: u64, days: u32, day_length: Duration) -> u64 {
     let day_length_ms = day_length_in_ms(day_length);
     time_ms
@@ -54,7 +54,7 @@ fn expiry_midnight(time_ms: u64, days: u32, day_length: Duration) -> u64 {
         .saturating_mul(day_length_ms)
 }
 
-/// Rounds down to midnight.
+/// Rounds `time_ms` down to a multiple of `day_length`, which tests can shorten.
 pub fn round_down_to_midnight(time_ms: u64, day_length: Duration) -> u64 {
     time_ms - time_ms % day_length_in_ms(day_length)
 }
@@ -85,7 +85,6 @@ impl Lifecycle {
             .filter(move |rule| rule.is_enabled && rule.filter.matches(object))
     }
 
-    /// Returns the expiry of an object's current version.
     pub fn object_expiry(
         &self,
         object: &LifecycleObject<'_>,
@@ -100,8 +99,9 @@ impl Lifecycle {
         }))
     }
 
-    /// Returns the expiry of a delete marker that is its key's only version. The marker expires
-    /// immediately if a rule sets `ExpiredObjectDeleteMarker`, and otherwise like an object.
+    /// Returns the expiry of a delete marker that is its key's only version. If a rule sets
+    /// `ExpiredObjectDeleteMarker`, the marker expires immediately. Otherwise it expires like any
+    /// current version.
     pub fn lone_delete_marker_expiry(
         &self,
         object: &LifecycleObject<'_>,

@@ -1,4 +1,5 @@
-//! Finds a bucket's expired versions in one pass over a listing from one metadata group.
+//! Finds the versions that a bucket's lifecycle rules expire, in one pass over a version listing
+//! from one metadata group.
 
 use super::{Lifecycle, LifecycleObject};
 use std::time::Duration;
@@ -7,9 +8,8 @@ use tenfour_metadata_client::api::index::VersionEntry;
 /// An expired object, version or delete marker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ExpiredEntry {
-    /// An object's current version.
     Object(VersionEntry),
-    /// A noncurrent version or delete marker.
+    /// May be a delete marker.
     Version(VersionEntry),
     /// A delete marker that is the only version of its key.
     LoneDeleteMarker(VersionEntry),
@@ -30,8 +30,8 @@ pub struct ExpiryScan {
 }
 
 impl ExpiryScan {
-    /// Processes the next version. Returns up to two expired entries: the previous key's delete
-    /// marker, and this version.
+    /// Processes the next version in the listing. Returns `[the previous key's lone delete marker,
+    /// this version]`, each only if it has expired.
     pub fn process_entry(
         &mut self,
         entry: VersionEntry,
@@ -83,8 +83,8 @@ impl ExpiryScan {
         [previous_key_marker, expired_entry]
     }
 
-    /// Finishes the current key. Returns the key's delete marker if the marker has expired and is
-    /// the key's only version.
+    /// Finishes the current key. Returns the key's delete marker if it has expired and is the key's
+    /// only version. The caller must also call this at the end of the listing.
     pub fn finish(&mut self) -> Option<ExpiredEntry> {
         self.pending_marker
             .take()
@@ -100,8 +100,8 @@ mod tests {
 
     const DAY_LENGTH: Duration = Duration::from_millis(10);
 
-    /// Parses a list of versions. `k1` is a version of key `k` stored at time 1, `k1-` a delete
-    /// marker, and `k1!` a version under legal hold.
+    /// Parses a space-separated list of versions. `k1` is a version of key `k` stored at time 1,
+    /// `k1-` is a delete marker, and `k1!` is a version under legal hold.
     fn parse_entries(text: &str) -> Vec<VersionEntry> {
         let mut previous_key = String::new();
         let parse_entry = |entry_text: &str| {

@@ -1,6 +1,8 @@
 //! Bucket replication: the configuration, and the selection of changes to replicate. The metadata
 //! groups store the queue of changes, and the crate `tenfour-remote` sends the changes to the
 //! destination. [`replica`] is the receiving side.
+//!
+//! A remote is another S3 store for which the operator has configured credentials.
 
 pub mod replica;
 
@@ -17,8 +19,8 @@ use tenfour_metadata_client::api::{Bucket, IndexCommand, Precondition};
 use tenfour_types::level::REMOTES_LEVEL;
 use tenfour_types::{Attributes, Level, Versioning};
 
-/// IAM action that allows replicating to a bucket on a remote (another S3 store), with the
-/// credentials that the operator configured for that remote.
+/// IAM action that allows replicating to a bucket on a remote, using the remote's configured
+/// credentials.
 pub const USE_REMOTE_ACTION: &str = "tenfour:UseRemote";
 
 /// The destination of replication: a bucket on a remote.
@@ -65,16 +67,16 @@ pub struct Rule {
 /// A bucket's replication configuration, as stored in its settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicationConfig {
-    /// Flattened, because the code that lists a remote's buckets expects `remote` at the top level
-    /// of the JSON.
+    /// Flattened, because the code that finds the buckets that use a remote expects `remote` at the
+    /// top level of the JSON.
     #[serde(flatten)]
     pub destination: Destination,
     /// Highest priority first.
     pub rules: Vec<Rule>,
     /// The document that GetBucketReplication returns.
     pub xml: String,
-    /// Identifies the scan that queues the bucket's existing versions; a new id starts a new scan.
-    /// `tenfour_report` also reads this JSON field.
+    /// Identifies the scan that queues the bucket's existing versions. A new id starts a new scan.
+    /// Do not rename this JSON field: the crate `tenfour-report` also reads it.
     scan_id: u64,
     /// Set when an operator requests a resync: every rule then also selects existing versions.
     is_resync: bool,
@@ -122,8 +124,8 @@ impl ReplicationConfig {
         }
     }
 
-    /// Returns a copy that starts a new scan, which queues every version that a rule selects,
-    /// including those written before the rule existed.
+    /// Returns a configuration with a new scan id. The new scan queues every version that a rule
+    /// selects, including versions written before the rule existed.
     pub fn with_resync(&self) -> Self {
         Self {
             scan_id: new_scan_id(),
@@ -144,8 +146,8 @@ impl ReplicationConfig {
         ExistingVersionScan {
             id: self.scan_id,
             filters: enabled_rules(&self.rules).map(to_filter).collect(),
-            // Otherwise, reversing the direction would bring back the versions that were deleted at
-            // the first site.
+            // Only a resync includes replicas. Otherwise, reversing the direction of replication
+            // would restore versions that were deleted at the original source.
             includes_replicas: self.is_resync,
         }
     }
@@ -157,7 +159,7 @@ impl ReplicationConfig {
             .filter(|rule| rule.filter.includes(attributes))
     }
 
-    /// Whether `key` has the prefix of any rule, even of a disabled one.
+    /// Whether `key` starts with the prefix of any rule, including disabled rules.
     pub fn key_matches_any_prefix(&self, key: &str) -> bool {
         let mut rules = self.rules.iter();
         rules.any(|rule| key.starts_with(&rule.filter.prefix))
@@ -176,16 +178,18 @@ fn new_scan_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-/// Prepares a command that may add a version for replication: sets the version id's `order` to the
-/// current time, and marks the version as pending if a rule selects it. The commit is rejected if
-/// `settings` are stale, so a new rule cannot miss a version.
+/// Applies the bucket's replication rules to a command that may add a version. Sets the `order`
+/// (sort key) of the new version id to the current time. If a rule selects the version, marks it as
+/// pending replication.
+///
+/// The commit is rejected if `settings` are stale, so a new rule cannot miss a version.
 pub fn apply_replication_rules(
     mut command: IndexCommand,
     settings: &BucketSettings,
     feature_level: Level,
 ) -> IndexCommand {
-    // Check for `Off` only: concurrent updates can leave a bucket with both suspended versioning
-    // and a replication configuration.
+    // Do not skip buckets whose versioning is suspended. Concurrent updates can leave such a bucket
+    // with a replication configuration.
     if settings.versioning == Versioning::Off || feature_level < REMOTES_LEVEL {
         return command;
     }
@@ -208,8 +212,8 @@ pub fn apply_replication_rules(
             marker_params: marker,
             ..
         } => (key, marker, None),
-        // Queue an imported version as if a client had written it. Do not queue a replica, which
-        // already has a replication status.
+        // Queue a version imported from another store as if a client had written it. Do not queue a
+        // replica; it can be recognized by its replication status.
         IndexCommand::InsertCopiedVersion {
             key,
             manifest,
@@ -245,8 +249,9 @@ pub fn apply_replication_rules(
         ReplicationStatus::Pending.write_to(&mut manifest.headers);
     }
     match command {
-        // As in S3, delete markers that lifecycle rules create are not replicated. Only lifecycle
-        // deletions add a marker with a `Version` precondition.
+        // As in S3, delete markers that lifecycle rules create are not replicated. They can be
+        // recognized by their `Version` precondition, which no other request for a delete marker
+        // uses.
         IndexCommand::DeleteVersion {
             bucket,
             key,

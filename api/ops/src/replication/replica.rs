@@ -17,15 +17,15 @@ use tenfour_metadata_client::api::{Bucket, Config, IndexCommand};
 use tenfour_types::level::REMOTES_LEVEL;
 use tenfour_types::{Attributes, Headers, Manifest, ObjectKey, VersionRef, Versioning};
 
-/// The version id, formatted as a pagination marker for version listings. Unlike the plain id, that
-/// format includes the sort position of a null or imported version.
+/// Carries the version id in the format of a version listing's pagination marker. Unlike the plain
+/// id, that format includes the sort position of a null or imported version.
 const VERSION_HEADER: &str = "x-amz-tenfour-replica-version";
 /// `Last-Modified`, in milliseconds since the Unix epoch.
 const MODIFIED_HEADER: &str = "x-amz-tenfour-replica-modified";
 const ETAG_HEADER: &str = "x-amz-tenfour-replica-etag";
 /// Response header of GetBucketVersioning that holds the [`bucket_fingerprint`]. Its presence tells
-/// the source cluster that the bucket accepts replicas and preserves their version id, time and
-/// ETag.
+/// the source cluster that the bucket accepts replicas, and preserves their version id,
+/// modification time and ETag.
 pub const FINGERPRINT_HEADER: &str = "x-tenfour-bucket";
 
 const PRECONDITION_HEADERS: [&str; 4] = [
@@ -71,7 +71,8 @@ impl ReplicaIdentity {
             Rejection::new("InvalidArgument", message)
         };
         let id = match version.and_then(|text| text.parse().ok()) {
-            // Limit `order`, because later writes of the key must be able to use higher values.
+            // Bound the id's `order` (its sort key), because later writes of the key must be able
+            // to use higher values.
             Some(VersionRef::Id(id)) if id.foreign.is_some() || id.order <= TIME_MS_MAX => id,
             _ => return Err(invalid_header_error(VERSION_HEADER)),
         };

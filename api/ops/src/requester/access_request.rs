@@ -39,7 +39,7 @@ pub struct AccessRequest {
 struct AccessDetails {
     /// The actions that must all be allowed.
     actions: Vec<&'static str>,
-    /// The operation's main action. It determines which condition keys the request has.
+    /// The first of the operation's actions. It determines which condition keys the request has.
     main_action: &'static str,
     key: Option<String>,
     resource: String,
@@ -108,8 +108,8 @@ impl AccessRequest {
         request
     }
 
-    /// Records that the request failed with an S3 error code. Makes sure that it has a line in the
-    /// audit log, and that the line names the request's own resource.
+    /// Records that the request failed with the S3 error `code`. Ensures that the audit log has a
+    /// line for the request's own resource.
     pub fn record_failure(&self, code: &str) {
         let Some(context) = self.requester.request_context() else {
             return;
@@ -206,7 +206,7 @@ impl AccessRequest {
     }
 
     /// Like [`Self::with_condition_keys`], but first drops the existing condition keys that start
-    /// with one of the lower-case `ignored_condition_key_prefixes`. Otherwise a client could satisfy a policy
+    /// with one of the lower-case `ignored_prefixes`. Otherwise a client could satisfy a policy
     /// condition with a header that the operation ignores.
     pub fn replacing_condition_keys(
         &self,
@@ -311,7 +311,7 @@ impl AccessRequest {
     fn needs_object_state(&self, config: &Config, settings: Option<&BucketSettings>) -> bool {
         let is_object_state_unknown =
             matches!(self.details.object, ObjectState::Unknown) && self.details.key.is_some();
-        // Tags or an ACL in a PUT apply to the new object, not to the existing one.
+        // A PUT never needs the existing object: its tags and ACL apply to the new object.
         is_object_state_unknown
             && !self.details.actions.contains(&PUT_OBJECT)
             && self
@@ -571,8 +571,9 @@ fn identity_policies_use_tags(config: &Config) -> bool {
 }
 
 impl Authorize for AccessRequest {
-    /// Returns the name under which the request is fair-queued. Temporary credentials count as
-    /// their user or role, so that opening more sessions does not increase a user's share.
+    /// Returns the name under which the request waits in the gateway's fair queues. Temporary
+    /// credentials count as their user or role, so that opening more sessions does not increase a
+    /// user's share.
     fn account(&self) -> &str {
         match self
             .requester
@@ -636,8 +637,8 @@ impl Authorize for AccessRequest {
 }
 
 /// An authorizer for the internal object lookup that precedes an access decision. It checks the
-/// credentials and the bucket, but no policies or ACLs, so the lookup's result must not reach the
-/// client before the request itself is authorized.
+/// credentials and the bucket, but no policies or ACLs. The lookup's result must therefore not
+/// reach the client before the request itself is authorized.
 pub struct LookupAuthorizer<'a>(pub &'a AccessRequest);
 
 impl LookupAuthorizer<'_> {

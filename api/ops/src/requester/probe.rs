@@ -15,10 +15,10 @@ use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::Attributes;
 
 const ARN_PREFIX: &str = "arn:aws:s3:::";
-/// Maximum number of prefixes that are examined in one bucket.
+/// Maximum number of candidate key prefixes that `granted_prefixes` examines in one bucket.
 const PREFIXES_MAX: usize = 200;
 
-/// The console shows a prefix as a folder if any of these actions is allowed on it.
+/// The web console shows a key prefix as a folder if any of these actions is allowed on it.
 const BROWSING_ACTIONS: [&str; 3] = [LIST_BUCKET, GET_OBJECT, PUT_OBJECT];
 const OBJECT_ACTIONS: [&str; 9] = [
     GET_OBJECT,
@@ -55,7 +55,7 @@ const BUCKET_ACTIONS: [&str; 21] = [
     "s3:PutBucketNotification",
 ];
 
-/// Probes one requester's permissions in one configuration.
+/// Probes one requester's permissions under one cluster configuration.
 pub struct Probe<'a> {
     config: &'a Config,
     requester: Requester,
@@ -110,8 +110,8 @@ impl<'a> Probe<'a> {
             .collect()
     }
 
-    /// Returns those of `s3:CreateBucket` and `s3:PutObject` that the requester may perform on at
-    /// least one bucket. Bucket policies and ACLs are not considered.
+    /// Tests `s3:CreateBucket` and `s3:PutObject`, and returns those that the requester may perform
+    /// on at least one bucket. Bucket policies and ACLs are not considered.
     pub fn actions_allowed_somewhere(&self) -> Vec<&'static str> {
         let is_allowed = |action: &str, is_object_action: bool| {
             let resource_patterns = self
@@ -157,8 +157,8 @@ impl<'a> Probe<'a> {
     ) -> bool {
         let request = self.requester.access_request(bucket.name.clone(), None);
         let request = if OBJECT_ACTIONS.contains(&action) {
-            // To test all objects below `prefix`, use a key that ends in a literal `*`, which only
-            // a wildcard in a policy matches.
+            // To test all objects below `prefix`, use a key that ends in a literal `*`. Only a
+            // wildcard in a policy can match such a key.
             let key = key.map_or_else(|| format!("{prefix}*"), str::to_owned);
             request
                 .for_actions(&[action], Some(&key))
@@ -180,8 +180,8 @@ impl<'a> Probe<'a> {
         BROWSING_ACTIONS.map(|action| self.allows(bucket, action, prefix, None))
     }
 
-    /// Returns the outermost prefixes below `parent` in which the requester has a list, read or
-    /// write permission that it lacks in `parent`. A user's home directory is an example.
+    /// Returns the outermost prefixes below `parent` on which the requester has a list, read or
+    /// write permission that it lacks on `parent`. A user's home directory is an example.
     pub fn granted_prefixes(&self, bucket: &Bucket, parent: &str) -> Vec<String> {
         let settings = self.config.settings.get(&bucket.id);
         let policies =

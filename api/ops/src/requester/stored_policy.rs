@@ -1,8 +1,8 @@
 //! The stored form of a bucket policy: its text, then a NUL and a JSON object with the unique ids
-//! of its principals.
+//! of the principals that it names.
 //!
-//! Text and ids share one document so that they change atomically. A NUL cannot occur in the text,
-//! which is JSON.
+//! The text and the ids share one document so that they change atomically. A NUL cannot occur in
+//! the text, which is JSON.
 
 use tenfour_access::policy::PrincipalIds;
 use tenfour_access::{Policy, PolicyError};
@@ -12,16 +12,16 @@ use tenfour_types::Level;
 /// Name of the bucket settings document that holds the bucket policy.
 pub const POLICY_DOCUMENT: &str = "policy";
 
-/// Minimum cluster feature level for storing principal ids. Older gateways cannot parse a policy
-/// that has them.
+/// Minimum cluster feature level for storing principal ids. Older gateways cannot parse a document
+/// that includes the ids.
 const PRINCIPAL_IDS_LEVEL: Level = Level(4);
 
 /// A bucket policy, and the unique ids of the principals that it names.
 pub struct StoredPolicy<'a> {
     /// The policy text, as the client sent it.
     pub text: &'a str,
-    /// Empty if the policy was stored before feature level 4; its principals are then matched by
-    /// ARN.
+    /// Empty if the policy was stored below `PRINCIPAL_IDS_LEVEL`. Its principals are then matched
+    /// by ARN.
     pub ids: PrincipalIds,
 }
 
@@ -46,8 +46,8 @@ impl<'a> StoredPolicy<'a> {
         format!("{}\0{}", self.text, serde_json::json!(self.ids))
     }
 
-    /// Parses the policy. Skips the validation that new policies get, because another release, with
-    /// different rules, may have stored this policy.
+    /// Parses the policy, without the validation that new policies get. Another release, with
+    /// different validation rules, may have stored this policy.
     pub fn parse(&self) -> Result<Policy, PolicyError> {
         Ok(Policy::parse_resource(self.text)?.with_principal_ids(&self.ids))
     }

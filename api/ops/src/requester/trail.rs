@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tenfour_access::Decision;
 
-/// One authorization decision.
+/// An authorization decision, together with the principal, action and resource that it applies to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
     /// The requester's ARN.
@@ -52,8 +52,8 @@ impl AuditTrail {
     /// that one was made with an older configuration.
     pub fn record(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
-        // Drop verdicts with an empty action. They are denials from an earlier authorization
-        // attempt of this request, which failed before it evaluated any action.
+        // Drop verdicts with an empty action. Such a verdict is a denial from an earlier attempt to
+        // authorize this request, which failed before it evaluated any action.
         verdicts.retain(|recorded_verdict| !recorded_verdict.action.is_empty());
         let has_same_action_and_resource = |recorded_verdict: &&mut Verdict| {
             recorded_verdict.action == verdict.action
@@ -111,8 +111,8 @@ impl AuditTrail {
         })
     }
 
-    /// Removes and returns the verdict of the [`AuditTrail::first`] entry, which avoids a copy. The
-    /// trail is incomplete afterwards.
+    /// Like [`AuditTrail::first`], but returns only the verdict, and moves it out of the trail to
+    /// avoid a clone. The trail is incomplete afterwards.
     pub fn take_verdict(&self) -> Option<Verdict> {
         let mut state = self.0.lock();
         match state.reported_verdict_position() {

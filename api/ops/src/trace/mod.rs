@@ -2,8 +2,9 @@
 //! responded.
 //!
 //! The trace is stored in a task-local while the request is polled, and the request's operations
-//! add their spans to it. Traces are not propagated to nodes or metadata replicas, so spans show
-//! response times as seen by the gateway. Without a trace, each span costs one task-local lookup.
+//! add their spans to it. Traces are not propagated to storage nodes or metadata replicas, so spans
+//! show response times as seen by the gateway. For an untraced request, each span costs one
+//! task-local lookup.
 
 mod export;
 mod otlp;
@@ -31,7 +32,8 @@ tokio::task_local! {
 /// The trace of one request.
 pub struct Trace {
     id: u128,
-    /// Id of the request's root span.
+    /// Id of the request's root span. Its parent is the client's span, if the client sent a trace
+    /// context.
     root_span_id: u64,
     parent_span_id: Option<u64>,
     started_at: Instant,
@@ -97,7 +99,7 @@ pub fn sync_scope<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T 
     }
 }
 
-/// Like `sync_scope`, for a future.
+/// Awaits `work` with `trace` as the current trace.
 pub async fn scope<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
     match trace {
         Some(trace) => CURRENT.scope(trace, work).await,

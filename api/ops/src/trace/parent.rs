@@ -7,7 +7,6 @@ pub const TRACEPARENT_HEADER: &str = "traceparent";
 /// The client's trace context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TraceParent {
-    /// The trace ID.
     pub trace_id: u128,
     /// The ID of the client's span.
     pub span_id: u64,

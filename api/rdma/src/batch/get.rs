@@ -95,8 +95,8 @@ impl SessionContext {
         Ok(Response::BatchDone)
     }
 
-    /// Returns one `RequestState`, which is reused to audit and count each item in turn, and the
-    /// read request of each item.
+    /// Returns a `RequestState` and the read request of each item. The caller reuses the one
+    /// `RequestState` for the audit record and metrics of each item in turn.
     fn prepare_reads(
         &self,
         batch_access: &AccessRequest,

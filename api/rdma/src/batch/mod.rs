@@ -1,7 +1,8 @@
-//! `GetMany` and `PutMany`: receiving their items, and sending their results.
+//! The batch requests `GetMany` and `PutMany`: receiving their items, and sending their results. An
+//! item is one object to read or write.
 //!
-//! Each item is authorized, audited and counted as if it were a separate request. An error that
-//! fails the whole batch is audited and counted once.
+//! Each item is authorized, audited and counted in the metrics as if it were a separate request. An
+//! error that fails the whole batch is audited and counted once.
 
 mod get;
 mod open;
@@ -20,8 +21,8 @@ use tenfour_types::native::{Request, ToClient, VersionSelector};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-/// A batch counts as one extra request toward the user's limit on requests in flight for every this
-/// many items.
+/// Each user has a limited number of permits for requests in flight. A batch takes one extra permit
+/// per this many items.
 const ITEMS_PER_PERMIT: u32 = 32;
 
 impl SessionContext {

@@ -1,4 +1,5 @@
-//! Handles `GetMany` with the selector `?open`, which opens a handle for each item.
+//! Handles `GetMany` with the selector `?open`, which opens an object handle for each item instead
+//! of reading its data.
 
 use super::truncate_oversized_key;
 use crate::context::{RequestState, SessionContext};
@@ -41,9 +42,9 @@ impl SessionContext {
         let mut results = Vec::with_capacity(reads.len());
         for ((object, read), item_state) in objects.into_iter().zip(reads).zip(item_states) {
             let result = object.and_then(|object| {
-                // The object is still in the import source, and must be copied before it can be
-                // opened, which could delay the batch for minutes. On `SlowDown`, the client
-                // retries the item as a standalone open.
+                // The object has not been imported from the other store yet. It must be copied
+                // before a handle can be opened, which could delay the batch for minutes. On
+                // `SlowDown`, the client retries the item as a separate request.
                 if object.is_from_import_source() {
                     return Err(slow_down());
                 }

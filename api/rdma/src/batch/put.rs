@@ -1,5 +1,6 @@
-//! Handles `PutMany`. The bodies arrive in one RDMA WRITE, and the items then run as concurrent
-//! PUTs. Because they arrive together, the data path packs them into shared stripes.
+//! Handles `PutMany`. The objects' bodies arrive in one RDMA WRITE, and are then stored by
+//! concurrent PUTs. Because the PUTs start together, the data path packs the objects into shared
+//! stripes.
 
 use super::{next_follow_up, truncate_oversized_key};
 use crate::body::GRANT_TTL;

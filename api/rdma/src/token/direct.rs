@@ -35,13 +35,12 @@ impl PortWindows {
     }
 }
 
-/// Asks the nodes to write a body to `memory`, which must be large enough. For each range that no
-/// node delivered, calls `write_range` with the range's data stream, offset and length, so that the
-/// gateway writes it instead.
+/// Asks the storage nodes to write a body to `memory`, which must be large enough. The gateway
+/// itself writes each range that no node delivered, by calling `write_range` with the range's data
+/// stream, offset and length.
 ///
 /// If all nodes of a stripe fail, they probably cannot reach the client, so the gateway writes the
-/// rest of the body. Otherwise every further stripe would wait for its nodes' time-limited
-/// permission to write to expire.
+/// rest of the body. Otherwise every further stripe would have to wait for its nodes to time out.
 pub(super) async fn read_to_dc_target<F>(
     body: &mut dyn BodyStream,
     memory: DcMemory,

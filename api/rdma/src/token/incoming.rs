@@ -30,7 +30,8 @@ pub struct ExpectedChecksums {
     pub stored_kinds: Vec<ChecksumKind>,
 }
 
-/// The body of an HTTP request with an RDMA token. The data arrives over RDMA.
+/// The body of an HTTP request whose RDMA token header describes where the data is. The data
+/// arrives over RDMA.
 pub struct TokenBodySource {
     size: u64,
     bytes_read: u64,
@@ -186,8 +187,8 @@ impl TokenBodySource {
         }
     }
 
-    /// Converts a write error to a rejection. If an RDMA transfer failure caused the error, reports
-    /// that failure instead.
+    /// Converts the error of a failed PUT to a rejection. If a failed RDMA transfer caused that
+    /// error, reports the transfer's error instead.
     pub fn to_rejection(&mut self, error: WriteError) -> Rejection {
         match self.failure.take() {
             Some(failure) => failure.into(),

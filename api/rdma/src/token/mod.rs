@@ -1,7 +1,7 @@
-//! S3 over RDMA controlled by HTTP headers. This module connects to the queue pairs of third-party
-//! clients, and transfers request and response bodies over them. A request describes the client's
-//! memory with an RDMA token, also called a descriptor. The HTTP side is in the S3 crate
-//! (`api/s3`); the header formats are in `tenfour_types::rdma_token`.
+//! S3 requests over HTTP whose bodies are transferred over RDMA. This module connects to the queue
+//! pairs of third-party clients, and transfers request and response bodies over them. A request
+//! header describes the client's memory with an RDMA token, also called a descriptor. The HTTP side
+//! is in the S3 crate (`api/s3`); the header formats are in `tenfour_types::rdma_token`.
 //!
 //! There are three modes.
 //!
@@ -12,12 +12,12 @@
 //! connection: the descriptor has all the addressing that a DC-capable device needs.
 //!
 //! A *negotiated transfer* (`/.hipobj-rc/…`) is set up for a single request. For a PUT, the client
-//! writes into a gateway buffer that is exposed only to the client's queue pair and is exactly as
-//! long as the object. The client's access is revoked before any data is used.
+//! writes into a gateway buffer that is exactly as long as the object. Only that client's queue
+//! pair can access the buffer, and its access is revoked before any data is used.
 //!
 //! The RDMA device is opened, and memory is registered, when the first client connects. Neither the
 //! device handle nor the memory is shared with the cluster's internal traffic or with the native
-//! protocol.
+//! RDMA protocol.
 //!
 //! Invariants: data is hashed and stored only from memory that the client cannot change. A transfer
 //! that cannot be served is rejected, never treated as an empty body.
@@ -61,14 +61,14 @@ use tenfour_types::rdma_token::headers::REPLY;
 use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
 use thiserror::Error;
 
-/// Delay before retrying to open a device.
+/// Delay between a failure to open the RDMA device and the next attempt.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks that an open device still exists.
 const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// cuObject's default DC access key (its `rdma_dc_key` option).
 const DEFAULT_DC_KEY: u64 = 0xffee_ddcc;
 
-/// Configuration of header-controlled RDMA transfers.
+/// Configuration of the RDMA transfers that HTTP requests describe with a token.
 #[derive(Debug, Clone)]
 pub struct TokenConfig {
     /// Total registered memory for clients, in bytes. The default, 0, disables these transfers, and
@@ -77,13 +77,13 @@ pub struct TokenConfig {
     /// The IP address at which clients reach the RDMA device. By default, the first usable device
     /// and address are used.
     pub address: Option<IpAddr>,
-    /// The access key of clients' DC targets. It must be configured, because descriptors do not
-    /// include it. Defaults to cuObject's key.
+    /// The key that the gateway needs to access clients' DC targets. It is a setting because
+    /// descriptors do not include it. Defaults to cuObject's key.
     pub dc_key: u64,
     /// Idle connections are closed after this long; 5 minutes by default.
     pub idle_timeout: Duration,
-    /// A negotiated transfer expires unless the client reports it ready within this time after
-    /// preparing it; 10 s by default.
+    /// Time that a client has between preparing a negotiated transfer and reporting that it is
+    /// ready; 10 s by default. The transfer then expires.
     pub ready_timeout: Duration,
     /// How long to wait for a client's RDMA WRITE; 30 s by default.
     pub write_timeout: Duration,
@@ -434,7 +434,9 @@ impl TokenService {
 
     /// Writes `body`, which is `body_len` bytes long, into the client's memory. If this gateway
     /// cannot serve the descriptor, nothing is consumed from `body`, so the caller can still send
-    /// it over HTTP. For a DC target, the nodes write directly if possible, with at most
+    /// it over HTTP.
+    ///
+    /// For a DC target, the storage nodes write to the client directly if possible, with at most
     /// `window_bytes` in flight.
     pub async fn write_to_client(
         &self,

@@ -27,7 +27,8 @@ pub struct NegotiatedTransfer {
     pub(super) permits: SessionPermits,
 }
 
-/// Counts a transfer against the per-user and gateway-wide limits on sessions, until dropped.
+/// Counts a transfer against the per-user and gateway-wide limits on sessions (connections and
+/// prepared transfers), until dropped.
 pub(super) struct SessionPermits {
     pub(super) _user_connection: UserConnection,
     pub(super) _permit: OwnedSemaphorePermit,

@@ -1,7 +1,6 @@
-//! Writes a GET's data into a client's memory. The data is copied once into registered memory, and
-//! written in order.
-//!
-//! Success is reported only after the device has completed the last WRITE.
+//! Writes a GET's data into a client's memory with RDMA WRITEs. The data is copied once into
+//! registered memory, and written in order. Success is reported only after the device has completed
+//! the last WRITE.
 //!
 //! Invariant: no WRITE arrives after the transfer has succeeded, failed or been cancelled, so the
 //! client may then reuse its memory.
@@ -190,9 +189,10 @@ impl TokenMemoryWriter<'_> {
 }
 
 impl Drop for TokenMemoryWriter<'_> {
-    /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs. A WRITE
-    /// that was still being posted is not in `pending_writes`, but cancelling the post has already
-    /// closed the queue pair.
+    /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs.
+    ///
+    /// A WRITE that was still being posted is not in `pending_writes`. It needs no handling here,
+    /// because dropping its `post_write` future has already closed the queue pair.
     fn drop(&mut self) {
         if !self.pending_writes.is_empty() {
             self.queue_pair.close();

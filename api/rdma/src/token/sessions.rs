@@ -1,4 +1,5 @@
-//! The table of sessions (connections and prepared transfers), with their owners and expiry.
+//! The RDMA sessions of HTTP clients, with their owners and expiry. A session is a connection or a
+//! prepared single-use transfer.
 //!
 //! Invariants: a session can be looked up only by its owner, and ends when its queue pair breaks or
 //! is closed. A session with a transfer in progress never expires as idle.

@@ -2,9 +2,12 @@
 //! or is cancelled.
 //!
 //! A PUT's buffer is exposed to the client's queue pair when the transfer is prepared. The client
-//! sends the data in an RDMA WRITE with immediate data, and its access is revoked when that
-//! arrives. The buffer need not be zeroed first: it is exactly as long as the object, so a WRITE of
-//! that length overwrites all of its previous contents.
+//! sends the data in an RDMA WRITE with immediate data. When that WRITE arrives, the gateway
+//! revokes the client's access. The buffer need not be zeroed first: it is exactly as long as the
+//! object, so the WRITE overwrites all of its previous contents.
+//!
+//! The client chooses a cookie when it prepares the transfer. The cookie is also the WRITE's
+//! immediate data.
 //!
 //! Invariant: a transfer runs only once, and only for the user who prepared it.
 
@@ -136,7 +139,6 @@ impl TokenService {
 }
 
 impl NegotiatedTransfer {
-    /// Returns the negotiated parameters.
     pub fn params(&self) -> &PrepareRequest {
         &self.params
     }

@@ -1,9 +1,9 @@
 //! Buffers request bodies other than object data (XML, JSON). Size limits, transfer rate and
 //! declared digests are checked before the S3 library (`s3s`) reads a body.
 //!
-//! The body is copied and passed to the library as a single HTTP body frame. The library keeps all
-//! frames in memory, and each original frame, however short, would keep a whole socket receive
-//! buffer allocated.
+//! The body is copied and passed to the library as a single HTTP body frame. The library keeps
+//! every frame that it receives. Without the copy, each frame would keep a whole socket receive
+//! buffer allocated, however short the frame is.
 //!
 //! The library reports every body failure as an internal error. The real error is therefore stored
 //! in a shared `BodyState`, from which the response is built. `BodyState` also holds the body's
@@ -41,7 +41,6 @@ pub enum BodyError {
     /// The body is invalid, incomplete or timed out.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// Timed out waiting for memory.
     #[error("timed out waiting for memory to buffer the request body")]
     NoMemory,
 }

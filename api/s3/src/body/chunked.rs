@@ -23,7 +23,6 @@ pub enum FramingError {
          signature"
     )]
     WrongSignature,
-    /// The body ended before its last chunk.
     #[error("the aws-chunked body ends before its last chunk")]
     Truncated,
 }
@@ -281,7 +280,8 @@ mod tests {
         Ok((data, decoder.trailers().to_vec()))
     }
 
-    /// The worked example of the S3 documentation: 65,536 + 1,024 bytes of 'a'.
+    /// Returns the verifier and body of the example in the S3 documentation: 65,536 + 1,024 bytes
+    /// of 'a'.
     fn aws_example() -> (ChunkVerifier, Vec<u8>) {
         let verifier = ChunkVerifier::new(
             "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY",

@@ -34,7 +34,8 @@ pub struct ExpectedDigests {
     pub transient_checksum: Option<TransientChecksum>,
 }
 
-/// A checksum algorithm, either stored with objects or only verified.
+/// A checksum algorithm. Its checksums are either stored with objects, or transient (verified but
+/// not stored).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Algorithm {
     Stored(ChecksumKind),
@@ -158,9 +159,9 @@ impl ExpectedDigests {
     }
 }
 
-/// Rejects transient checksums (verified but not stored) on a request whose body is not the object
-/// data, such as CopyObject or CompleteMultipartUpload. Such a checksum can be verified only while
-/// object data is received from the client.
+/// Rejects transient checksums (verified but not stored). Use this for requests whose body is not
+/// the object data, such as CopyObject or CompleteMultipartUpload. A transient checksum can be
+/// verified only while the client sends the data.
 pub fn reject_transient_checksums(headers: &HeaderMap) -> Result<(), Rejection> {
     match checksum_headers(headers).find(|(name, _)| checksum::parse_kind(name).is_none()) {
         Some((name, _)) => Err(invalid_request(format!(
@@ -238,7 +239,6 @@ fn decode_digest(text: &[u8], expected_len: usize) -> Option<Vec<u8>> {
         .filter(|value| value.len() == expected_len)
 }
 
-/// Parses a base64 checksum.
 pub fn parse(kind: ChecksumKind, text: &[u8]) -> Option<Checksum> {
     Some(Checksum {
         kind,

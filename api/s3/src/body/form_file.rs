@@ -15,7 +15,8 @@ const DELIMITER_SUFFIX_BYTES: usize = 2;
 pub struct FormFileScanner {
     /// CRLF, two hyphens and the boundary.
     delimiter: Vec<u8>,
-    /// Withheld bytes, which may be the start of the delimiter.
+    /// The last bytes received. They are not returned yet, because they may be the start of the
+    /// delimiter.
     withheld_bytes: Vec<u8>,
     emitted_bytes: u64,
     has_found_end: bool,
@@ -68,7 +69,8 @@ impl FormFileScanner {
         self.has_found_end.then_some(self.emitted_bytes)
     }
 
-    /// Returns an upper bound on the file size, given that the body has `unread_bytes` more bytes.
+    /// Returns an upper bound on the file size, given that `unread_bytes` bytes of the body have
+    /// not arrived yet.
     pub fn max_size(&self, unread_bytes: u64) -> u64 {
         let received_bytes = self.emitted_bytes + self.withheld_bytes.len() as u64;
         self.size().unwrap_or(

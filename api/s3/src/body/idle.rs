@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-/// Sort key of an idle connection: the time from which it counts as idle and can be evicted
-/// (possibly in the future), and a unique sequence number.
+/// Sort key of an idle connection: the time from which it may be evicted, and a unique sequence
+/// number. The time may be in the future.
 pub type IdleKey = (Instant, u64);
 
 /// Connections ordered by how long they have been idle.

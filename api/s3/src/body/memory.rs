@@ -1,5 +1,5 @@
-//! A global memory budget for the XML and JSON bodies that the S3 library buffers. Memory is
-//! reserved only after a body has started to arrive, so idle clients hold none.
+//! A global memory budget for the XML and JSON request bodies that are buffered for the S3 library
+//! (`s3s`). Memory is reserved only after a body has started to arrive, so idle clients hold none.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! Request bodies. Object data is streamed from the socket into the pipeline's buffers (`payload`).
-//! Other bodies (XML and JSON), which the S3 library parses, are buffered completely first
-//! ([`buffered`]).
+//! Request bodies. Object data is streamed from the socket into the PUT pipeline's buffers
+//! (`payload`). Other bodies (XML and JSON) are buffered completely ([`buffered`]) before the S3
+//! library (`s3s`) parses them.
 
 pub mod buffered;
 pub(crate) mod chunk_signer;

@@ -1,6 +1,7 @@
-//! Adapts the body of a PutObject or UploadPart request to a [`Source`]. The source strips the
-//! framing, copies each byte once into the PUT pipeline's buffer, and computes the required
-//! checksums. At the end, it verifies the size, digests and signatures that the client declared.
+//! Adapts the body of a PutObject or UploadPart request to a [`Source`]. The source strips any
+//! `aws-chunked` framing, copies each byte once into the PUT pipeline's buffer, and computes the
+//! required checksums. At the end, it verifies the size, digests and signatures that the client
+//! declared.
 //!
 //! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, every
 //! signature, digest and checksum in the request matched, and the body ended where expected.
@@ -45,7 +46,7 @@ pub enum Framing {
     },
 }
 
-/// An object-data body that bypasses the S3 library and is read directly by the PUT handler.
+/// A body of object data. The PUT handler reads it directly, bypassing the S3 library (`s3s`).
 #[derive(Clone)]
 pub struct RawBody {
     body: Arc<Mutex<Option<Incoming>>>,

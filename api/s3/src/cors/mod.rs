@@ -36,8 +36,8 @@ const ALLOWED_METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 /// unauthenticated request, since each header is compared with all of a bucket's rules.
 const PREFLIGHT_HEADERS_MAX: usize = 100;
 
-/// A preflight refreshes the gateway's cached configuration, which holds the CORS rules, if no
-/// preflight has done so for this long.
+/// Maximum age of the cached CORS rules that a preflight uses. If no preflight has refreshed the
+/// gateway's cached configuration for this long, the next one does.
 const RULES_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Applies buckets' CORS rules.
@@ -133,8 +133,10 @@ impl Cors {
     }
 
     /// Captures the request fields that `add_headers` needs. Returns `None` if the request names no
-    /// bucket. As a fast path, also returns `None` if the request has no `Origin` and no bucket in
-    /// the cluster has any settings, and therefore no CORS rules.
+    /// bucket.
+    ///
+    /// As a fast path, also returns `None` if the request has no `Origin` and no bucket in the
+    /// cluster has settings. CORS rules are part of a bucket's settings.
     pub fn capture_request(&self, parts: &Parts) -> Option<CorsRequest> {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;

@@ -1,5 +1,5 @@
-//! A bucket's CORS configuration: validated when it is set, and parsed once per version of the
-//! bucket's settings.
+//! A bucket's CORS configuration. It is validated when it is set, and parsed once per version of
+//! the bucket's settings.
 
 use crate::errors::{self, Rejection};
 use hyper::HeaderMap;

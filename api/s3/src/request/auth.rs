@@ -42,7 +42,7 @@ impl AccessCheck {
         }
     }
 
-    /// Authorizes against the cached configuration. If access is denied, refreshes the
+    /// Authorizes against the gateway's cached configuration. If access is denied, refreshes the
     /// configuration and tries again.
     async fn authorize_with_refresh(
         &self,
@@ -54,9 +54,9 @@ impl AccessCheck {
         }
         match self.authorize(access_request.clone(), requested).await {
             Ok(access_request) => Ok(access_request),
-            // On a denial, `authorize` itself refreshes the configuration, but only for signed
-            // requests. Anonymous clients can cause any number of denials, so refresh for them
-            // here, through the rate-limited refresher.
+            // For a signed request, `authorize` itself refreshes the configuration after a denial.
+            // Anonymous clients can cause any number of denials, so refresh for them here, through
+            // the rate-limited refresher.
             Err(_) => {
                 self.config_refresher.refresh().await?;
                 self.authorize(access_request, requested).await
@@ -90,8 +90,8 @@ impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = resolve_requester(context);
         self.key_usage.record(&requester, "s3");
-        // Authorize with all the headers that the client sent. Normalization removes some headers
-        // from the request that s3s sees, although they are stored with the object.
+        // Authorize with all the headers that the client sent. The request that the S3 library
+        // (s3s) sees was normalized, and lacks some headers that are still stored with the object.
         let original_headers = normalize::cloned_canonical_headers(context.extensions_mut());
         let operation = context.s3_op().name();
         reject_unsupported(context.headers()).map_err(to_s3_error)?;
@@ -168,9 +168,10 @@ impl S3Access for AccessCheck {
     }
 }
 
-/// Returns the requester, and stores it in the request's extensions. The identity comes from the
-/// signature that s3s verified. If the request was rewritten without its signature after
-/// verification, the requester is already in the extensions.
+/// Returns the requester, and stores it in the request's extensions.
+///
+/// The requester normally comes from the signature that s3s verified. Some requests are verified
+/// first, and then rewritten without their signature. Their requester is already in the extensions.
 fn resolve_requester(context: &mut S3AccessContext<'_>) -> Requester {
     let signed_requester = context.credentials().map(|credentials| {
         Requester::new(&credentials.access_key, credentials.secret_key.expose())

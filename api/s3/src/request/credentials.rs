@@ -1,11 +1,11 @@
-//! Looks up secret keys for the S3 library's signature check.
+//! Looks up secret keys for the signature check of the S3 library (`s3s`).
 //!
 //! Secret keys come from the gateway's cached configuration. An unknown access key triggers a
 //! refresh from the metadata service, so that a newly created user works immediately. Refreshes are
 //! coalesced, because unauthenticated clients can send any number of unknown keys.
 //!
-//! For temporary credentials, the secret key is derived from the access key. That secret key grants
-//! nothing without the session token ([`super::session`]).
+//! For temporary credentials, the secret key is derived from the access key and the cluster's
+//! session keyring. That secret key grants nothing without the session token ([`super::session`]).
 
 use crate::errors::{self, to_s3_error};
 use s3s::auth::{S3Auth, SecretKey};

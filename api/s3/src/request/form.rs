@@ -1,8 +1,8 @@
 //! Receives a browser form (`multipart/form-data`) up to the start of its file. The file is then
 //! streamed like the body of a PUT.
 //!
-//! s3s would buffer the whole file in memory, so it is given a [`placeholder_request`] instead, and
-//! the real form is passed in that request's extensions.
+//! The S3 library (s3s) would buffer the whole file in memory. It is therefore given a
+//! [`placeholder_request`], and the real form is passed in that request's extensions.
 
 use crate::body::form_file::FormFileScanner;
 use crate::body::payload::FormFile;
@@ -24,12 +24,13 @@ use tenfour_rdma::UnauthenticatedPeer;
 
 /// Maximum size of the part of a form that precedes the file content.
 pub const FIELDS_BYTES_MAX: usize = 256 << 10;
-/// Number of bytes to read before the first attempt to parse the form. A form below this size is
-/// thus received whole, which allows its file to be packed into a stripe with other small objects.
+/// Number of bytes to read before the first attempt to parse the form. A smaller form is received
+/// whole, so its file's exact size is known. That allows the file to be packed into a stripe with
+/// other small objects.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 const FIELDS_MAX: usize = 100;
-/// Maximum boundary length. This is more lenient than RFC 2046, which allows 72 bytes, including
-/// the leading hyphens.
+/// Maximum length of the boundary, including its two leading hyphens. RFC 2046 allows only 72
+/// bytes.
 const BOUNDARY_BYTES_MAX: usize = 256;
 /// The variable in field values that is replaced with the uploaded file's name.
 const FILE_NAME_PLACEHOLDER: &str = "${filename}";
@@ -240,10 +241,12 @@ impl<'a> DispositionParameters<'a> {
     }
 }
 
-/// Parses `text`, which starts after an opening quote. Returns the unescaped value and the text
-/// after the closing quote. A backslash escapes only a quote or another backslash, as Go clients
-/// use it. Elsewhere it is literal, because old browsers send `C:\a\b` unescaped. Current browsers
-/// send a quote as `%22`.
+/// Parses a quoted string. `text` starts after the opening quote. Returns the unescaped value and
+/// the text after the closing quote.
+///
+/// A backslash escapes only a quote or another backslash, which is how Go clients use it. Any other
+/// backslash is literal, because old browsers send `C:\a\b` unescaped. Current browsers send a
+/// quote as `%22`.
 fn parse_quoted(text: &str) -> Option<(String, &str)> {
     let (mut value, mut rest) = (String::new(), text.chars());
     loop {

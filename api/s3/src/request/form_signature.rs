@@ -18,8 +18,8 @@ use time::{Duration, OffsetDateTime};
 /// Maximum age of a SigV4 form, regardless of its policy's expiration. Matches the S3 limit.
 const FORM_AGE_MAX: Duration = Duration::days(7);
 
-/// Returns the signer of a form, or the anonymous requester. Signatures are compared in constant
-/// time.
+/// Verifies a form's signature in constant time, and returns the signer. Returns the anonymous
+/// requester for an unsigned form.
 pub async fn verify(
     fields: &FormFields,
     secret_provider: &impl S3Auth,
@@ -72,7 +72,6 @@ pub async fn verify(
     Ok(Requester::new(access_key, secret_key.expose()).with_condition_keys(condition_keys))
 }
 
-/// Returns the value of a required field.
 pub fn required_field<'a>(fields: &'a FormFields, name: &str) -> Result<&'a str, Rejection> {
     fields
         .get(&name.to_ascii_lowercase())

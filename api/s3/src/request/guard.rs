@@ -1,4 +1,4 @@
-//! Validates a request before the S3 library sees it, and determines how its body is framed.
+//! Validates a request before the S3 library (s3s) sees it, and determines how its body is framed.
 //!
 //! The pinned version of s3s verifies signatures, but does not reject unsigned headers, accepts
 //! SigV2 everywhere, and buffers whole aws-chunked chunks. This module therefore enforces three
@@ -76,7 +76,7 @@ pub struct AdmittedRequest {
     pub payload: Option<PayloadInfo>,
 }
 
-/// Admits or rejects a request. Also adds to `parts` the headers that were sent as query
+/// Validates a request. Also copies into `parts.headers` any headers that the client sent as query
 /// parameters.
 pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest, Rejection> {
     let query = Query::parse(parts.uri.query()).ok_or_else(|| {
@@ -143,8 +143,8 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
     })
 }
 
-/// Rejects S3 Control requests. Clients such as Terraform try S3 Control for bucket tags, and fall
-/// back to the S3 API on `MethodNotAllowed`.
+/// Rejects requests for the AWS S3 Control API. Clients such as Terraform try that API for bucket
+/// tags, and fall back to the S3 API on `MethodNotAllowed`.
 fn reject_s3_control(parts: &Parts) -> Result<(), Rejection> {
     if parts.uri.path().starts_with("/v20180820/") && parts.headers.contains_key("x-amz-account-id")
     {
@@ -214,8 +214,8 @@ fn is_object_payload(parts: &Parts, query: &Query, rules: &RequestRules) -> bool
         && addresses_object(parts, rules)
 }
 
-/// Rejects an invalid bucket name in the path. Unlike the S3 library's error, the error from this
-/// check explains what is wrong with the name.
+/// Rejects an invalid bucket name in the path. s3s would reject it too, but without saying what is
+/// wrong with the name.
 pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Rejection> {
     let path = parts.uri.path().trim_start_matches('/');
     let name = path.split_once('/').map_or(path, |(name, _)| name);
@@ -225,7 +225,8 @@ pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Reje
     auth::parse_bucket_name(name).map(drop)
 }
 
-/// Whether the request is an S3-over-RDMA control request.
+/// Whether the request sets up or controls an RDMA connection or transfer, rather than addressing a
+/// bucket.
 pub fn is_rdma_control(parts: &Parts, rules: &RequestRules) -> bool {
     CONTROL_PREFIXES
         .iter()
@@ -262,8 +263,8 @@ fn parse_payload(
     let (framing, sha256) = parse_framing(headers)?;
     let allows_chunks = match signature {
         SignatureKind::HeaderV4(_) => true,
-        // Unsigned chunks would bypass a payload signature, but an anonymous request has none, so
-        // it may use them.
+        // Unsigned chunks would let a client bypass the payload signature. An anonymous request has
+        // no signature to bypass, so it may use them.
         SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
         _ => false,
     };

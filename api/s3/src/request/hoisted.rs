@@ -13,8 +13,8 @@ use hyper::{HeaderMap, Method};
 use s3s::S3ErrorCode;
 use tenfour_ops::headers::is_stored;
 
-/// Names, without the `x-amz-` prefix, of the query parameters that `merge_amz_parameters` does not
-/// copy to headers, because they describe the signature, the body framing or the client.
+/// `x-amz-*` query parameters that describe the signature, the body framing or the client.
+/// `merge_amz_parameters` does not copy them to headers. The names are listed without their prefix.
 const NON_HEADER_PARAMETERS: [&str; 12] = [
     "algorithm",
     "content-sha256",

@@ -2,11 +2,11 @@
 //!
 //! A client names its bucket either in the path or as a host prefix, as in `photos.s3.example.com`.
 //! The prefix is honoured only under the configured domain. Requests to other hosts are parsed as
-//! path-style, which would misinterpret a virtual-hosted request: ListObjects would become
+//! path-style. That would misinterpret a virtual-hosted request: ListObjects would become
 //! ListBuckets, and DeleteObject would become DeleteBucket.
 //!
-//! A request is therefore *misaddressed*, and is rejected, if its host is outside the domain and
-//! starts with a bucket's name ([`MisaddressedRequestHandler`]).
+//! The gateway therefore rejects a request whose host is outside the domain and starts with a
+//! bucket's name. Such a request is called *misaddressed* (see [`MisaddressedRequestHandler`]).
 
 use super::signature::RequestRules;
 use crate::errors::{self, Rejection, to_s3_error};
@@ -61,7 +61,7 @@ fn host_header(headers: &HeaderMap) -> &str {
 }
 
 /// Returns the host name without its port and trailing dot, or `None` for an IP address. The port
-/// is ignored because a proxy may use a different one.
+/// is dropped because a proxy may listen on a different port than the gateway.
 fn host_name(host: &str) -> Option<&str> {
     let name = host.split_once(':').map_or(host, |(name, _)| name);
     let name = name.strip_suffix('.').unwrap_or(name);
@@ -118,8 +118,8 @@ pub fn bucket_and_path<'a>(
     Some((BucketName::new(&percent_decode(bucket, false)?).ok()?, key))
 }
 
-/// Tells s3s which bucket a host under the contained domain names. Any other host uses path-style
-/// addressing.
+/// The configured domain for virtual-hosted buckets. Tells the S3 library (s3s) which bucket a
+/// subdomain names. Any other host uses path-style addressing.
 pub struct VirtualHostDomain(pub String);
 
 impl S3Host for VirtualHostDomain {
@@ -138,8 +138,8 @@ fn may_have_bucket_prefix(host: &str) -> bool {
 }
 
 /// Rejects a request that parses as ListBuckets, but was meant as an object listing. This happens,
-/// for example, when a host outside the domain starts with the name of a bucket that does not
-/// exist. A sync client would mistake the ListBuckets response for an empty bucket, and delete its
+/// for example, when the host is outside the domain and starts with the name of a nonexistent
+/// bucket. A sync client would mistake the ListBuckets response for an empty bucket, and delete its
 /// own copies of the objects.
 pub fn reject_misparsed_list_objects(
     operation: &str,
@@ -264,9 +264,9 @@ impl MisaddressedRequestHandler {
         }
     }
 
-    /// If the request is misaddressed, returns `rules` with `domain` set to the rest of its host
-    /// after the bucket name, so that the request is parsed as the client intended. Otherwise
-    /// returns `None`.
+    /// Returns `None` unless the request is misaddressed. If it is, returns a copy of `rules` whose
+    /// `domain` is the part of the host after the bucket name. With those rules, the request is
+    /// parsed as the client intended.
     pub async fn rules_if_misaddressed(
         &self,
         parts: &Parts,
@@ -281,9 +281,9 @@ impl MisaddressedRequestHandler {
         if is_in_domain || !may_have_bucket_prefix(host) {
             return Ok(None);
         }
-        // Refresh the configuration before rejecting a request, in case its cached bucket was
-        // deleted. Also refresh if path-style parsing would list, create or delete buckets, in case
-        // the host names a new bucket that is not cached yet.
+        // The cached bucket list may be stale, so refresh it in two cases. First, before rejecting
+        // a request: the bucket in the host may have been deleted. Second, if the request would
+        // list, create or delete buckets when parsed as path-style: the host may name a new bucket.
         if self.bucket_resolver.resolve(host).is_none() && !lists_creates_or_deletes_buckets(parts)
         {
             return Ok(None);
@@ -300,10 +300,11 @@ impl MisaddressedRequestHandler {
     }
 }
 
-/// Returns whether the request, read as path-style, deletes `bucket`. Such a request is let
-/// through, so that an operator can delete a bucket whose name causes all requests to the host to
-/// be rejected. If the client meant to delete an object of that name instead, no data is lost:
-/// DeleteBucket fails unless the bucket is empty.
+/// Returns whether the request, read as path-style, deletes `bucket`.
+///
+/// Such a request is let through. A bucket's name can cause all requests to a host to be rejected,
+/// and an operator must be able to delete that bucket. If the client meant to delete an object of
+/// that name instead, no data is lost: DeleteBucket fails unless the bucket is empty.
 fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()
@@ -346,9 +347,9 @@ impl S3Route for MisaddressedHostResolver {
         true
     }
 
-    /// Lets any signed request through to `call`, which rejects it. The gateway verifies browser
-    /// forms itself, so s3s has no credentials for them, and their requester comes from the
-    /// extensions.
+    /// Lets any signed request through to `call`, which rejects it. s3s has no credentials for a
+    /// browser form, because the gateway verifies forms itself. A form's requester is in the
+    /// extensions instead.
     async fn check_access(&self, request: &mut S3Request<Body>) -> S3Result<()> {
         let has_signed_form = request
             .extensions

@@ -31,8 +31,8 @@ pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Re
         .headers
         .get(&TOKEN_HEADER)
         .map(|value| value.to_str().unwrap_or_default().to_owned());
-    // In a SigV2 presigned URL, the token is a query parameter but is signed as if it were a
-    // header, and s3s looks for it among the headers. It is therefore copied into a header below.
+    // A SigV2 presigned URL carries the token as a query parameter, but signs it as a header. The
+    // S3 library (s3s) looks for it among the headers, so it is copied there below.
     let v2_token = query.get(TOKEN_HEADER.as_str()).map(str::to_owned);
     let candidate_tokens = [
         header_token,
@@ -89,8 +89,8 @@ fn token_rejection(error: TokenError) -> Rejection {
         TokenError::Expired => {
             errors::custom_rejection("ExpiredToken", 400, "The provided token has expired.")
         }
-        // Ask the client to retry: the gateway usually receives the new configuration within
-        // milliseconds.
+        // The token was issued under a configuration that this gateway has not received yet. That
+        // usually takes only milliseconds, so ask the client to retry.
         TokenError::NewerThanConfig => {
             let message = "The provided token is newer than this gateway's copy of the configuration. \
                  Please try again.";

@@ -1,8 +1,8 @@
 //! Checks how a request is signed. A request may have at most one signature, which must be of an
 //! allowed kind and must cover every header that affects the request.
 //!
-//! s3s does the cryptographic verification. This module rejects the unacceptable requests that s3s
-//! would let through.
+//! The S3 library (s3s) does the cryptographic verification. This module rejects the unacceptable
+//! requests that s3s would let through.
 
 use super::normalize::dates;
 use crate::errors::{self, Rejection};
@@ -25,8 +25,9 @@ const BASIC_DATE_FORMAT: &[BorrowedFormatItem<'_>] =
 /// The header in which SDKs send the request date.
 const AMZ_DATE_HEADER: &str = "x-amz-date";
 
-/// Carries the RDMA descriptor in requests from the Dell backend of NIXL (NVIDIA's transfer
-/// library). The header affects the request as an `x-amz-*` header would, so it must be signed.
+/// Header that carries the RDMA descriptor for one client: the Dell backend of NVIDIA's NIXL
+/// transfer library. The header affects the request as an `x-amz-*` header would, so it must be
+/// signed.
 pub const RDMA_INFO_HEADER: &str = "x-rdma-info";
 /// Maximum validity of a SigV4 presigned URL (the S3 limit).
 const EXPIRES_MAX_SECONDS: i64 = 7 * 24 * 60 * 60;
@@ -202,8 +203,8 @@ pub fn signature_kind(
     }
 }
 
-/// Checks whether a SigV2 request is acceptable. `required_setting`, used in the error message, is
-/// the value of the `sigv2` option that would enable this kind of signature.
+/// Checks whether a SigV2 request is acceptable. `required_setting` is the value of the `sigv2`
+/// option that would enable this kind of signature. It appears in the error message.
 fn check_sigv2(
     parts: &Parts,
     query: &Query,
@@ -235,7 +236,7 @@ fn is_region_discovery(parts: &Parts, query: &Query) -> bool {
     parts.method == Method::GET && (query.has("location") || is_list_buckets())
 }
 
-/// Rejects an `X-Amz-Expires` that is out of range. s3s checks whether the URL has expired.
+/// Rejects an `X-Amz-Expires` that is out of range. Whether the URL has expired is left to s3s.
 fn check_expires_range(query: &Query) -> Result<(), Rejection> {
     let invalid_parameter_error = |message: &'static str| {
         errors::rejection(S3ErrorCode::AuthorizationQueryParametersError, message)
@@ -325,8 +326,8 @@ fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Reje
     Ok(())
 }
 
-/// If a SigV4 request has no `x-amz-date`, copies `Date` there, because s3s looks only there. This
-/// is safe because SigV4 signs the date, whichever header carries it.
+/// Copies `Date` to `x-amz-date` if a SigV4 request lacks the latter, because s3s reads only
+/// `x-amz-date`. This is safe because SigV4 signs the date, whichever header carries it.
 pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     if !matches!(signature, SignatureKind::HeaderV4(_)) || headers.contains_key(AMZ_DATE_HEADER) {
         return;
@@ -401,9 +402,11 @@ fn check_scope(
     }
 }
 
-/// Checks that `host`, `x-rdma-info` and every `x-amz-*` header are signed. `x-amz-content-sha256`
-/// is exempt: either the signature covers it as the payload hash, or it only adds a check on the
-/// body. For a form, `signed_headers` is empty, and `host` need not be signed.
+/// Checks that `host`, `x-rdma-info` and every `x-amz-*` header are signed. For a form,
+/// `signed_headers` is empty, and `host` need not be signed.
+///
+/// `x-amz-content-sha256` is exempt. Either the signature already covers its value as the payload
+/// hash, or the header can only make the check of the body stricter.
 fn check_required_headers_signed(
     headers: &HeaderMap,
     signed_headers: &[String],

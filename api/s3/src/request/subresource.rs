@@ -1,8 +1,8 @@
 //! Rejects query parameters that would be dangerous to ignore.
 //!
-//! Like S3, the gateway ignores unknown parameters. But if a request names a subresource that s3s
-//! does not know, s3s routes it to the object or bucket itself. For example, a request to delete an
-//! annotation would delete the object.
+//! Like S3, the gateway ignores unknown parameters. But the S3 library (s3s) also ignores
+//! subresources that it does not know, and routes such a request to the object or bucket itself.
+//! For example, a request to delete an annotation would delete the object.
 
 use crate::errors;
 use crate::query::Query;
@@ -58,8 +58,8 @@ const SUBRESOURCES: [&str; 42] = [
 /// `tagging`, and other vendors' append and symlink operations.
 const DANGEROUS_PARAMETERS: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
-/// Rejects a request that s3s routed to the plain object or bucket `operation`, although its query
-/// names a subresource or looks like a misspelling of one.
+/// Rejects a request whose query names a subresource, or seems to misspell one, if s3s routed it to
+/// a plain object or bucket operation. `operation` is the name of the operation that s3s chose.
 pub fn reject_unknown_subresource(
     operation: &str,
     query: Option<&str>,

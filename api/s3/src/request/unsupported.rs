@@ -1,8 +1,8 @@
 //! Rejects headers and XML elements that request an unsupported feature.
 //!
-//! s3s ignores unknown headers and elements, so without the tables in this module, such a request
-//! would succeed without the feature that it asked for. `gateway/tests/s3_model.py` checks the
-//! tables against botocore's model of S3.
+//! The S3 library (s3s) ignores unknown headers and elements. Without the tables in this module,
+//! such a request would succeed without the feature that it asked for. `gateway/tests/s3_model.py`
+//! checks the tables against botocore's model of S3.
 
 use crate::errors::{Rejection, not_implemented};
 use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
@@ -12,9 +12,8 @@ use tenfour_ops::encryption::request_headers::{
     BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, OBJECT_KEY_HEADERS,
 };
 
-/// An unsupported feature, as (header or element name, value that turns the feature off,
-/// description for the error message). Only the value that turns the feature off, if there is one,
-/// is accepted.
+/// An unsupported feature: the header or element name, the value that turns the feature off (if
+/// any), and a description for the error message. Every other value is rejected.
 type UnsupportedFeature = (&'static str, Option<&'static str>, &'static str);
 
 const EVENT_HOLD_FEATURE: &str = "An Object Lock event hold";

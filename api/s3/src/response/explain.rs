@@ -1,4 +1,4 @@
-//! Adds the fields of S3's error responses that s3s leaves out.
+//! Adds the fields of Amazon S3's error responses that the S3 library (s3s) leaves out.
 
 use super::xml::if_valid_in_xml;
 use crate::errors::BUCKET_REGION_HEADER;
@@ -99,9 +99,11 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestErrorCont
     let default_message = DEFAULT_MESSAGES
         .iter()
         .find(|(error_code, _)| *error_code == code && !body_without_end_tag.contains("<Message>"));
-    // Clients use `Region` to sign the request again for the right region. AWS's CRT client needs
-    // `ActualObjectSize`: it starts every read with a range request, which fails for an empty
-    // object, and takes the size from that error.
+    // Clients use `Region` to sign the request again for the right region.
+    //
+    // The AWS Common Runtime (CRT) client needs `ActualObjectSize`. It starts every read with a
+    // range request. That request fails for an empty object, and the client then takes the size
+    // from the error.
     let object_size =
         header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields = [

@@ -16,9 +16,10 @@ use tenfour_types::{Attributes, Manifest, VersionId};
 /// Content type of an object that was stored without one.
 const DEFAULT_CONTENT_TYPE: &str = "binary/octet-stream";
 
-/// Reports the request's protocol and the transports that carried its shards between the gateway
-/// and the storage nodes (`fabric`). Examples: `http`, `http; fabric=shm,tcp`, or `http+verbs` if
-/// the body travelled between the client and the gateway by RDMA.
+/// Response header that reports how a request's data travelled. The first part is the protocol
+/// between client and gateway: `http`, or `http+verbs` if the body used RDMA. `fabric` lists the
+/// transports that carried shards between the gateway and the storage nodes. Example: `http;
+/// fabric=shm,tcp`.
 pub const TRANSPORT_HEADER: HeaderName = HeaderName::from_static("x-tenfour-transport");
 
 /// Returns the transport header for an HTTP request. The map is empty if no shards were
@@ -48,8 +49,8 @@ pub fn transport_value(transports: Transports) -> Option<HeaderValue> {
     HeaderValue::from_str(&text).ok()
 }
 
-/// Response extension that makes `postprocess` set status 206 for a ranged HEAD, which s3s has no
-/// way to do.
+/// Response extension that makes `postprocess` set status 206 for a ranged HEAD. The S3 library
+/// (s3s) cannot set that status itself.
 #[derive(Clone, Copy)]
 pub struct PartialContent;
 

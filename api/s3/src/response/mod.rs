@@ -1,5 +1,5 @@
-//! Response post-processing: adds headers, and corrects the bodies that s3s writes differently from
-//! S3.
+//! Response post-processing: adds headers, and corrects the bodies that the S3 library (s3s) writes
+//! differently from Amazon S3.
 
 pub(crate) mod early;
 mod explain;

@@ -18,7 +18,6 @@ pub struct PostedObject {
     /// The ETag, including its quotes.
     pub etag: String,
     pub success_action_redirect: Option<String>,
-    /// The form's `success_action_status` field.
     pub status: Option<String>,
 }
 

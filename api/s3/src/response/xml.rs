@@ -1,10 +1,12 @@
 //! Post-processes response XML so that clients parse it correctly.
 //!
-//! s3s escapes only markup characters such as `<` and `&`. It escapes neither the characters that
-//! XML 1.0 excludes nor those that parsers alter (a carriage return becomes a line feed). Like S3,
-//! this module writes such characters as numeric character references. XML 1.1 and lenient parsers
-//! accept the references; strict parsers reject the document, which is better than reading a wrong
-//! key. With `encoding-type=url`, such characters do not occur.
+//! The S3 library (s3s) escapes only markup characters such as `<` and `&`. It does not escape
+//! characters that XML 1.0 excludes, or that parsers alter (a carriage return becomes a line feed).
+//! Like S3, this module writes such characters as numeric character references.
+//!
+//! XML 1.1 parsers and lenient parsers accept the references. Strict parsers reject the document,
+//! which is better than reading a wrong key. With `encoding-type=url`, such characters do not
+//! occur.
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -65,8 +67,8 @@ pub fn escape_unsafe_characters(xml: Bytes) -> Bytes {
     escaped_text.into()
 }
 
-/// Post-processes an XML response from s3s. Streamed bodies, other than early responses, are
-/// skipped, so a stored object is never changed even if its content type is XML.
+/// Post-processes an XML response from s3s. Skips streamed bodies unless they are marked as
+/// [`EarlyResponse`], so a stored object is never changed even if its content type is XML.
 pub fn postprocess_xml(response: &mut HttpResponse) {
     if response
         .headers()

@@ -40,16 +40,16 @@ use tracing::{debug, warn};
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the socket read buffer, which also limits the size of a request's headers.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of request headers. This is enough for user metadata of the maximum total size,
-/// split into headers with three-letter names. It is no higher because hyper reserves space for
-/// this many headers on every parse.
+/// Maximum number of request headers. It is enough for the largest allowed user metadata, even if
+/// that is split into headers with three-letter names. A higher limit would be wasteful, because
+/// hyper reserves space for this many headers on every parse.
 const HEADERS_MAX: usize = 512;
 /// Once a new connection has waited this long for a permit from the connection limiter, the server
 /// signals a shortage of connections. During a shortage, clients that have stopped reading their
 /// responses are disconnected.
 const SHORTAGE_THRESHOLD: Duration = Duration::from_secs(2);
-/// Used instead of `SHORTAGE_THRESHOLD` if the previous connection caused a shortage, because new
-/// connections often come in bursts.
+/// Used instead of `SHORTAGE_THRESHOLD` if the previous connection also had to wait too long. New
+/// connections often come in bursts, and each would otherwise wait for the full threshold.
 const REPEAT_SHORTAGE_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// The S3 HTTP server.
@@ -313,9 +313,10 @@ async fn run_connection(
     linger_future.await;
 }
 
-/// Finishes the request in progress, and sends its whole response. Awaits the connection itself
-/// instead of calling `poll_without_shutdown`, which would drop the unwritten part of the last
-/// response.
+/// Finishes the request in progress, and sends its whole response.
+///
+/// This awaits the connection itself. Calling `poll_without_shutdown` would drop the unwritten part
+/// of the last response.
 async fn finish_gracefully<S>(
     connection: &mut http1::Connection<TokioIo<Socket>, S>,
 ) -> hyper::Result<()>

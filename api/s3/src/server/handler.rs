@@ -1,5 +1,5 @@
-//! Handles one HTTP request: health checks, validation, dispatch to s3s, and the common response
-//! headers.
+//! Handles one HTTP request: health checks, validation, dispatch to the S3 library (s3s), and the
+//! common response headers.
 
 use super::library::{self, VerifyOnlyRoute, service_builder};
 use super::proxies::TrustedProxies;
@@ -55,8 +55,9 @@ use tracing::{debug, warn};
 /// Memory budget for the XML bodies of all unsigned requests. A separate budget keeps anonymous
 /// clients from starving authenticated users.
 const ANONYMOUS_BODY_BUDGET_BYTES: u64 = 8 << 20;
-/// At most `max_connections / FORM_CONNECTIONS_DIVISOR` clients may be sending POST form fields at
-/// once. Beyond that number, the client that has been stalled longest is evicted.
+/// At most `max_connections / FORM_CONNECTIONS_DIVISOR` clients may be sending the fields of a
+/// browser POST form at once. If another one arrives, the client that has been stalled longest is
+/// evicted.
 const FORM_CONNECTIONS_DIVISOR: usize = 8;
 /// Memory budget for the bodies of signed requests, except object data.
 const SIGNED_BODY_BUDGET_BYTES: u64 = 32 << 20;
@@ -71,7 +72,7 @@ const SERVER_HEADER: HeaderName = HeaderName::from_static("server");
 /// The HTTP request handler.
 pub struct Handler {
     s3_service: S3Service,
-    /// Serves S3-over-RDMA control requests.
+    /// Serves the requests that set up and control RDMA connections and transfers.
     rdma_control_service: S3Service,
     /// Serves `POST ?bundle`, which reads many objects in one request.
     bundle_service: S3Service,
@@ -193,7 +194,7 @@ impl Handler {
             () = &mut log_delivery => return,
             () = shutdown => stop_signal.notify_one(),
         }
-        // A delivery in progress finishes before the final flush.
+        // The loop finishes any delivery in progress, and then flushes the remaining entries.
         let flush_result = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), log_delivery).await;
         if flush_result.is_err() || !logs.is_empty() {
             warn!(
@@ -259,16 +260,16 @@ impl Handler {
             && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref())
                 .is_some();
         let cors_request = self.cors.capture_request(&parts);
-        // Close the connection if the client expected "100 Continue" for an empty body, for which
-        // hyper sends none. botocore mistakes the final response for the "100 Continue", and would
-        // then misread the next response on the connection.
+        // hyper sends no "100 Continue" for an empty body. If botocore expected one, it mistakes
+        // the final response for it, and then misreads the next response on the connection. The
+        // connection is therefore closed in that case.
         let was_continue_skipped = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
             progress.mark_drained();
         }
         let is_audit_log_unavailable = !self.logs.audit.accepts_requests();
-        // The rare paths, here and in the functions called below, are boxed so that they do not
-        // enlarge every request's future.
+        // Futures for rare cases are boxed, here and in the functions called below, so that they do
+        // not enlarge every request's future.
         let mut response = if is_audit_log_unavailable {
             rejection_response(
                 Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE)
@@ -374,8 +375,8 @@ impl Handler {
 
     /// Validates a request, and selects the s3s service that handles it.
     async fn admit(&self, parts: &mut Parts) -> Result<(AdmittedRequest, &S3Service), Rejection> {
-        // Skip the misaddressing check on the console's listener, whose host name never names a
-        // bucket.
+        // A host name on the console's listener never names a bucket, so skip the check for
+        // misaddressed virtual-hosted requests there.
         let misaddressed_rules = match self.console {
             Some(_) => None,
             None => {
@@ -408,9 +409,9 @@ impl Handler {
         Ok((admitted_request, service))
     }
 
-    /// Appends a slash to the path of a bucket request if the SigV2 signature is valid with the
-    /// slash. botocore sends `/bucket` but signs `/bucket/`, as S3 expects. Other clients sign the
-    /// path that they send.
+    /// Appends a slash to the path of a bucket request if the SigV2 signature is valid for the path
+    /// with the slash. botocore sends `/bucket` but signs `/bucket/`, as Amazon S3 expects. Other
+    /// clients sign the path that they send.
     async fn restore_signed_slash(&self, parts: &mut Parts) {
         let path = parts.uri.path();
         if path.ends_with('/') || host::addresses_object(parts, &self.rules) {
@@ -539,8 +540,8 @@ impl Handler {
     }
 }
 
-/// Whether the request is a health or readiness check, whatever its host name. The exception is a
-/// signed request to a virtual-hosted bucket, where the path is an object key.
+/// Whether the request is a health or readiness check. The host name does not matter, with one
+/// exception: in a signed request to a virtual-hosted bucket, the path is an object key.
 fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
     matches!(request.uri().path(), HEALTH_PATH | READY_PATH)
         && matches!(*request.method(), Method::GET | Method::HEAD)

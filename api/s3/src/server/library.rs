@@ -1,4 +1,4 @@
-//! Configures s3s: its limits, and its authentication and access check hooks.
+//! Configures the S3 library (s3s): its limits, and its hooks for authentication and authorization.
 
 use crate::request::auth::AccessCheck;
 use crate::request::credentials::SecretKeyProvider;
@@ -23,8 +23,8 @@ pub fn s3s_limits() -> Arc<S3Config> {
     Arc::new(limits)
 }
 
-/// Creates an s3s service builder for `operations`. With a `domain`, virtual-hosted-style
-/// addressing is enabled.
+/// Creates an s3s service builder for `operations`. If `domain` is set, virtual-hosted-style
+/// addressing is enabled under it.
 pub fn service_builder(
     key_usage: &KeyUsageRecorder,
     operations: &Operations,

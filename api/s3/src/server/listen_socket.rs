@@ -35,7 +35,6 @@ pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Why the server failed to start.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// Binding the address failed.
     #[error(
         "failed to listen for S3 clients on {address}: {source}{}",
         bind_error_hint(source)
@@ -99,8 +98,8 @@ impl ListenSocket {
         self.address
     }
 
-    /// Responds to every request except the liveness check with a 503 that gives `reason`, until
-    /// this future is dropped.
+    /// Serves requests until this future is dropped. The liveness check succeeds; every other
+    /// request gets a 503 that gives `reason`.
     pub async fn serve_not_ready(&self, reason: &'static str) {
         let mut tasks = JoinSet::new();
         loop {

@@ -74,8 +74,8 @@ impl TrustedProxies {
         }
         let used_plain_http = header_values_reversed(headers, FORWARDED_PROTO_HEADER)
             .any(|scheme| !scheme.eq_ignore_ascii_case("https"));
-        // Walk backwards from the last entry, and take the first untrusted address as the client.
-        // The client may have forged the entries before it.
+        // Walk backwards through `X-Forwarded-For`, and take the first untrusted address as the
+        // client. The client may have forged the entries to the left of that address.
         let mut address = Some(peer_ip);
         for text in header_values_reversed(headers, FORWARDED_FOR_HEADER) {
             address = parse_address(text);

@@ -17,12 +17,14 @@ use tokio_rustls::rustls::ServerConnection;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-/// A client is stalled if writes block for this long in total before the client has accepted
-/// `STALL_RESET_BYTES` bytes. No client is disconnected sooner, even if other connections are
-/// waiting.
+/// A client is stalled once writes have blocked for this long in total, without the client
+/// accepting `STALL_RESET_BYTES` bytes. No client is disconnected sooner, even if other connections
+/// are waiting.
+///
+/// The window is long because the kernel reports progress in large steps, each a fraction of the
+/// send buffer.
 const STALL_WINDOW: Duration = Duration::from_secs(20);
-/// Bytes that a client must accept to restart the stall window. `STALL_WINDOW` is long because the
-/// kernel reports progress in large steps, each a fraction of the send buffer.
+/// Number of bytes that a client must accept to restart the stall window.
 const STALL_RESET_BYTES: usize = 640 << 10;
 /// When no other connection is waiting, a stalled client is disconnected only after writes have
 /// blocked for this long.

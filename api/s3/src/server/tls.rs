@@ -22,7 +22,7 @@ use tracing::{info, warn};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks for a changed certificate or key file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
-/// The record type with which every TLS connection starts.
+/// The first byte of every TLS connection: the content type of a handshake record.
 const HANDSHAKE_RECORD_TYPE: u8 = 22;
 /// The response to clients that send plain HTTP.
 const PLAIN_HTTP_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\ncontent-length: 38\r\n\r\n\
@@ -284,7 +284,7 @@ pub mod tests {
         tokio::join!(serve, client(stream))
     }
 
-    /// Returns whether a client that trusts only this certificate is served.
+    /// Returns whether a client that trusts only `trusted_certificate` gets a response.
     async fn can_connect(
         tls: &ReloadingTlsAcceptor,
         trusted_certificate: &CertificateDer<'static>,

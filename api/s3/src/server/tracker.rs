@@ -1,5 +1,6 @@
-//! Tracks a request from its headers to the last response byte. Always updates the metrics. Also
-//! writes the request's log record and trace, if those are enabled.
+//! Tracks a request from the arrival of its headers to the last response byte, and updates the
+//! request metrics. If request logging or tracing is enabled, also writes the log record or the
+//! trace.
 
 use super::request_log::{RequestRecord, error_code};
 use crate::body::progress::BodyProgress;
@@ -27,7 +28,7 @@ const INTERNAL_PATH_PREFIX: &str = "/-/";
 /// Request metrics and tracing.
 #[derive(Clone)]
 pub struct Telemetry {
-    /// Counts all requests.
+    /// Counts every request, traced or not.
     pub request_counters: Arc<RequestCounters>,
     /// Traces a sample of requests.
     pub tracer: Tracer,
@@ -147,7 +148,7 @@ impl RequestTracker {
         self.trace.clone()
     }
 
-    /// Records the response's status and headers.
+    /// Records the response's status, error code and transport, and the time to first byte.
     pub fn record_response(
         &mut self,
         response: &HttpResponse,
@@ -179,7 +180,7 @@ impl RequestTracker {
         }
     }
 
-    /// Runs `produce_bytes`, which produces response bytes, within the request's trace.
+    /// Runs `produce_bytes` with this request's trace as the current trace.
     pub fn run_in_trace<T>(&self, produce_bytes: impl FnOnce() -> T) -> T {
         trace::sync_scope(self.trace.as_ref(), produce_bytes)
     }

@@ -124,7 +124,7 @@ impl Operations {
             .map_err(to_s3_error)
     }
 
-    /// Converts an ACL to the owner and grants of a response.
+    /// Converts an ACL to the `Owner` and `Grants` elements of a response.
     fn acl_to_dto(&self, acl: &Acl) -> (Owner, Vec<dto::Grant>) {
         let config = self.backend.config();
         let user_to_dto = |id: &str| {
@@ -161,8 +161,8 @@ impl Operations {
     }
 }
 
-/// Parses the requested ACL from the headers or the XML body. For an XML body, also returns the
-/// owner id that it names.
+/// Parses the requested ACL from the headers or the XML body. If the ACL is in the body, also
+/// returns the body's owner id.
 fn parse_acl_and_owner(
     headers: &HeaderMap,
     policy_document: Option<AccessControlPolicy>,

@@ -56,7 +56,7 @@ impl Operations {
         let mut object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(to_s3_error)?;
-        // `ObjectParts` needs `ReadScope::Checksums` too, because the part list includes checksums.
+        // The part list includes checksums, so `ObjectParts` also needs `ReadScope::Checksums`.
         let needs_checksums = is_requested(ObjectAttributes::CHECKSUM)
             || is_requested(ObjectAttributes::OBJECT_PARTS);
         let scope = if needs_checksums {
@@ -161,8 +161,8 @@ impl Operations {
     }
 }
 
-/// Parses the requested attribute names from the raw header. The names parsed by s3s are not used,
-/// because s3s treats a comma-separated list as one name.
+/// Parses the requested attribute names from the raw header. The s3s crate (the S3 protocol layer)
+/// also parses them, but mistakes a comma-separated list for one name.
 fn requested_attributes(request: &S3Request<GetObjectAttributesInput>) -> S3Result<Vec<&str>> {
     let header_values = request
         .headers

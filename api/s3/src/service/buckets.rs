@@ -26,7 +26,7 @@ use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::{OpError, acls, buckets};
 use tenfour_types::Versioning;
 
-/// The region that is represented by an empty `LocationConstraint`.
+/// The region that S3 reports as an empty `LocationConstraint`.
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// Returns the settings requested for a new bucket. Object Lock requires versioning, so requesting
@@ -57,7 +57,8 @@ fn parse_requested_tags(document: &str) -> Result<Tagging, Rejection> {
     })
 }
 
-/// Returns the policy condition keys supplied by the body of a `CreateBucket` request.
+/// Returns the IAM condition keys (tags and location constraint) that come from the body of a
+/// `CreateBucket` request.
 fn create_bucket_condition_keys(
     request: &S3Request<CreateBucketInput>,
 ) -> Result<Vec<ConditionKeyValue>, Rejection> {
@@ -175,8 +176,8 @@ impl Operations {
         }
         match buckets::create(&*self.backend, &bucket_creator, name.clone(), settings).await {
             Ok(_) => {}
-            // As in S3, recreating one's own bucket succeeds in us-east-1, unless the request asks
-            // for Object Lock: a success would then wrongly suggest that Object Lock is now
+            // As in S3, recreating one's own bucket succeeds in us-east-1. A request for Object
+            // Lock still fails, because success would wrongly suggest that Object Lock is now
             // enabled.
             Err(OpError::Cluster(ClusterRejection::BucketOwnedByYou))
                 if is_object_lock_off && &*self.region == DEFAULT_REGION =>

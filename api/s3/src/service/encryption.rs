@@ -35,9 +35,9 @@ const BLOCKED_TYPE_SSE_C: &str = "SSE-C";
 const BLOCKED_TYPE_NONE: &str = "NONE";
 
 impl Operations {
-    /// Returns whether the request may carry an SSE-C key: either the request uses TLS, or the
-    /// configuration allows SSE-C over plain HTTP. Behind a trusted proxy, the TLS check applies to
-    /// the client's connection to the proxy.
+    /// Returns whether the request may carry an SSE-C key. That requires TLS, unless the
+    /// configuration allows SSE-C over plain HTTP. Behind a trusted proxy, the connection between
+    /// the client and the proxy is the one that must use TLS.
     fn may_accept_customer_keys(&self, extensions: &Extensions) -> bool {
         let is_tls = extensions
             .get::<RequestContext>()

@@ -33,8 +33,9 @@ use tenfour_ops::transfer::{Source, SourceError, WriteDestination, WriteError};
 use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
-    /// Handles a form whose signature is already verified. The form is in the request's extensions
-    /// rather than its body, because s3s was given only [`form::placeholder_request`].
+    /// Handles a form upload whose signature is already verified. The s3s crate sees only a stub
+    /// request ([`form::placeholder_request`]), so the real form arrives in the request's
+    /// extensions.
     pub(super) async fn on_post_object(
         &self,
         request: S3Request<PostObjectInput>,
@@ -58,8 +59,8 @@ impl Operations {
         let access = form_access_request(&access_request(&request, bucket)?, key, &request_headers)
             .with_event_kind(EventKind::Post);
         if access.requester().is_anonymous() {
-            // Authorize from the cached configuration first, so that anonymous forms cannot put
-            // load on the metadata service.
+            // Authorize against the cached configuration first, so that denied anonymous uploads
+            // put no load on the metadata service.
             access
                 .resolve_bucket(&*self.backend)
                 .await
@@ -138,8 +139,8 @@ impl Operations {
     }
 }
 
-/// Maps a write error to an S3 error. `SourceError::TooLong` and `SourceError::Truncated` are how
-/// `source` reports a file size outside `allowed_sizes`.
+/// Maps a write error to an S3 error. `source` reports a file larger than `allowed_sizes` as
+/// `SourceError::TooLong`, and a smaller one as `SourceError::Truncated`.
 fn map_upload_error(
     error: WriteError,
     source: &dyn Source,

@@ -181,8 +181,8 @@ impl Operations {
         self.add_expiration_header(headers, access_request, None, &object);
     }
 
-    /// Returns the expiration header for the object just stored under `key`. The object is looked
-    /// up only if the bucket has lifecycle rules.
+    /// Returns the `x-amz-expiration` header, if any, for the object just stored under `key`. Looks
+    /// the object up only if the bucket has lifecycle rules.
     pub(super) async fn look_up_expiration_headers(
         &self,
         access_request: &AccessRequest,

@@ -1,6 +1,5 @@
-//! Validates lifecycle rules, and converts them between S3's format and the stored format. Where
-//! the S3 documentation does not specify a behaviour, this module follows Amazon S3's actual
-//! behaviour.
+//! Validates lifecycle rules, and converts them between the S3 API types and the stored format.
+//! Where the S3 documentation is silent, this module does what Amazon S3 does in practice.
 
 use super::translate::timestamp_to_dto;
 use crate::errors::{self, Rejection};
@@ -262,8 +261,8 @@ fn check_filter(filter: &Filter) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects a filter on tags or size. Used for actions that apply to delete markers or incomplete
-/// uploads, since those have neither tags nor a size.
+/// Rejects a filter that tests tags or object size. Call it for actions on delete markers or
+/// incomplete uploads, which have neither.
 fn require_prefix_only(filter: &Filter, action: &str) -> Result<(), Rejection> {
     if !filter.tags.is_empty() {
         return Err(invalid_request(format!(
@@ -392,7 +391,8 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
             .filter_map(|rule| rule.filter.prefix.as_deref())
             .collect();
         prefixes.sort_unstable();
-        // If any prefix starts with another, then after sorting, some adjacent pair overlaps too.
+        // After sorting, it is enough to compare neighbours: if any two prefixes overlap, then so
+        // do two adjacent ones.
         if let Some([shorter, longer]) = prefixes
             .array_windows()
             .find(|[shorter, longer]| longer.starts_with(shorter))
@@ -407,8 +407,8 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Converts stored rules back to S3's format, with each filter in the form in which it was
-/// submitted.
+/// Converts stored rules back to the S3 API types. Each filter keeps the form in which the client
+/// submitted it.
 pub(super) fn rules_to_dto(lifecycle: &Lifecycle) -> Vec<LifecycleRule> {
     lifecycle.rules.iter().map(rule_to_dto).collect()
 }

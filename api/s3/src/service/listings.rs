@@ -59,11 +59,11 @@ impl KeyEncoding {
     }
 }
 
-/// A page of an object listing, converted to s3s's response types.
+/// A page of an object listing, converted to the response types of the s3s crate.
 struct ResponsePage {
     contents: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
-    /// The marker for the next page, if the listing is truncated.
+    /// The key or common prefix after which the next page starts, if the listing is truncated.
     next_marker: Option<String>,
 }
 

@@ -18,8 +18,8 @@ use tenfour_ops::requester::{AccessRequest, LogDeliveryDecision};
 use tenfour_ops::transfer::Authorize as _;
 use tenfour_ops::{OpError, buckets, condition_keys, now_ms};
 
-/// Maximum length of `TargetPrefix`. The limit leaves space in a log object's key for the timestamp
-/// that follows the prefix.
+/// Maximum length of `TargetPrefix`. A log object's key is this prefix followed by a timestamp, so
+/// the limit leaves space for the timestamp.
 const TARGET_PREFIX_BYTES_MAX: usize = 800;
 
 impl Operations {
@@ -71,19 +71,19 @@ impl Operations {
     }
 
     /// Refreshes the cached configuration, so that this gateway applies a changed setting
-    /// immediately. Errors are ignored: this gateway then picks up the change with its next
-    /// request, as the other gateways do.
+    /// immediately. Errors are ignored, because the gateway would still pick up the change on its
+    /// next request, as all other gateways do.
     pub(super) async fn refresh_config(&self) {
         drop(self.backend.refresh_config().await);
     }
 }
 
-/// Validates the target bucket for access logs. The target must have the same owner as the source
-/// bucket, and its policy must not deny writes by the logging service.
+/// Validates the target bucket for access logs. It must have the same owner as the source bucket,
+/// and its policy must not deny writes by the logging service.
 ///
-/// The root user owns the buckets of all IAM users, so the same-owner check alone would let one
-/// team write into another team's bucket. Therefore, either the target must also grant writes to
-/// the logging service, or the requester must be allowed to write the log objects.
+/// The owner check alone is not enough. The root user owns the buckets of all IAM users, so one
+/// team could still write into another team's bucket. The target bucket must therefore also allow
+/// writes by either the logging service or the requester.
 fn check_log_target(
     config: &Config,
     access_request: &AccessRequest,

@@ -264,8 +264,8 @@ impl Operations {
             has_changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
         let is_self_copy =
             copy_source.key == key && copy_source.read_access_request.bucket() == access.bucket();
-        // A copy onto itself must change something. As in S3, a bucket's default encryption counts
-        // as a change.
+        // A copy of an object onto itself must change something. As in S3, it is always allowed in
+        // a bucket that has default encryption.
         if !has_changes
             && is_self_copy
             && self
@@ -336,8 +336,8 @@ impl Operations {
                 ReplicationStatus::remove_from(&mut source_headers);
                 source_headers
             };
-            // Authorize again with the source's actual tags, since the source may have changed
-            // after its tags were first read.
+            // Authorize again with the tags of the version being copied. The source may have
+            // changed since `fetch_tags` read them.
             let access_request = if replaces_tags {
                 access_request.clone()
             } else {
@@ -408,9 +408,9 @@ impl Operations {
         Ok(S3Response::with_headers(output, headers))
     }
 
-    /// Returns whether the cached policies allow a deletion. Anonymous requests are checked with
-    /// this before [`delete::delete_many`], which may query the metadata service for each denied
-    /// key, so that they cannot overload that service.
+    /// Returns whether the cached policies allow a deletion. Anonymous requests must pass this
+    /// check before [`delete::delete_many`] runs. That function may query the metadata service for
+    /// each denied key, which would let anonymous clients overload the service.
     fn is_delete_allowed_by_cached_config(
         &self,
         access_request: &AccessRequest,
@@ -426,8 +426,8 @@ impl Operations {
         access_request.check(&self.backend.config()).is_ok()
     }
 
-    /// Whether the requester may copy the tags, which requires permission to read them on the
-    /// source and to write them on the destination.
+    /// Returns whether the requester may both read the source's tags and write tags to the
+    /// destination.
     fn may_copy_tags(
         &self,
         copy_source: &CopySourceSpec,
@@ -441,8 +441,8 @@ impl Operations {
         let source_access_request = copy_source
             .read_access_request
             .with_object_attributes(Some(source_attributes.clone()));
-        // The tags are written to the new object, so authorize that without the attributes of any
-        // object that it replaces.
+        // The tags go to the new object, so the write check ignores the attributes of any object
+        // that the copy overwrites.
         read_actions
             .iter()
             .all(|action| source_access_request.also_allows(&config, action))
@@ -452,8 +452,8 @@ impl Operations {
     }
 }
 
-/// Parses the source of a copy. The result covers the whole object and has no conditions; the
-/// caller sets the range and conditions.
+/// Parses the source of a copy. The result covers the whole object and has no conditions. The
+/// caller may set a range and conditions afterwards.
 pub(super) fn parse_copy_source<T>(
     request: &S3Request<T>,
     source: &CopySource,

@@ -1,5 +1,5 @@
-//! State that the S3 handlers share, and their helpers for getting a request's requester,
-//! `AccessRequest` and body.
+//! State shared by the S3 handlers, and helpers that extract the requester, the `AccessRequest` and
+//! the body from a request.
 
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{BodySource, RawBody};
@@ -76,12 +76,11 @@ impl Operations {
             .map_err(|_| to_s3_error(slow_down()))
     }
 
-    /// Returns a bucket's owner as a response DTO.
     pub(super) fn bucket_owner_dto(&self, bucket: &Bucket) -> Owner {
         self.user_dto(&bucket.owner)
     }
 
-    /// Returns the user with this canonical id as a response DTO.
+    /// Returns the `Owner` element for the user with this canonical id.
     pub(super) fn user_dto(&self, id: &str) -> Owner {
         owner_dto(
             id,
@@ -108,7 +107,7 @@ pub(super) fn request_url<T>(request: &S3Request<T>) -> String {
     )
 }
 
-/// Returns the requester, which the access check stored in the request's extensions.
+/// Returns the requester that `AccessCheck` stored in the request's extensions.
 pub(super) fn requester<T>(request: &S3Request<T>) -> S3Result<Requester> {
     let requester = request.extensions.get::<Requester>().cloned();
     requester.ok_or_else(|| {
@@ -127,8 +126,8 @@ pub(super) fn header<'a, T>(request: &'a S3Request<T>, name: &str) -> Option<&'a
         .and_then(|value| value.to_str().ok())
 }
 
-/// Returns the `AccessRequest` that `AccessCheck` authorized before the body was read. If there is
-/// none for `bucket`, builds a new one, which has not been authorized.
+/// Returns the `AccessRequest` that `AccessCheck` authorized before the body was read. If the
+/// request has none for `bucket`, returns a new one that is not yet authorized.
 pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Result<AccessRequest> {
     if let Some(access_request) = request
         .extensions
@@ -160,7 +159,7 @@ pub(super) fn open_body<T>(
         )?;
         Some((source, body.has_signed_chunks()))
     });
-    // `RawBody` is missing only if `guard::admit` did not recognise the path as that of an object.
+    // `RawBody` is missing only if `guard::admit` did not recognise the URL path as an object path.
     source_and_signed_flag.ok_or_else(|| {
         to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,

@@ -18,8 +18,8 @@ use tenfour_ops::transfer::Authorize as _;
 const POLICY_BYTES_MAX: usize = 20 << 10;
 
 impl Operations {
-    /// Returns the policy text as it was submitted, except that principals that have since been
-    /// renamed or deleted are rewritten.
+    /// Returns the policy text as it was submitted. Only principals that have since been renamed or
+    /// deleted are rewritten.
     pub(super) async fn on_get_bucket_policy(
         &self,
         request: S3Request<GetBucketPolicyInput>,

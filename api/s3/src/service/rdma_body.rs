@@ -1,5 +1,6 @@
-//! Transfers bodies by RDMA for requests that carry an RDMA descriptor (also called a token), in
-//! `x-amz-rdma-token` or another vendor's equivalent header.
+//! Transfers object data by RDMA for requests that carry an RDMA descriptor (also called a token),
+//! which identifies a buffer in the client's memory. The descriptor is in `x-amz-rdma-token`, or in
+//! another vendor's equivalent header.
 //!
 //! Only GetObject, PutObject and UploadPart have an RDMA data path. All other operations ignore the
 //! header.
@@ -113,8 +114,9 @@ fn add_declined_headers(headers: &mut HeaderMap, reason: &str) {
     }
 }
 
-/// Adds a completed RDMA transfer's bytes to the counters, and returns the response headers for the
-/// transfer. `reply_status` is the value of `x-amz-rdma-reply`.
+/// Adds the bytes of a completed RDMA transfer to `counters`, and returns the response headers that
+/// report the transfer. `reply_status` is the value of `x-amz-rdma-reply`. `shard_transports` says
+/// how the gateway exchanged shards with the storage nodes.
 pub(crate) fn record_transfer(
     counters: &RdmaTokenCounters,
     reply_status: &'static str,
@@ -132,7 +134,7 @@ pub(crate) fn record_transfer(
     headers
 }
 
-/// Increments the counter of declined or of failed RDMA transfers, if `error` reports one of those.
+/// Counts `error` as a declined or a failed RDMA transfer. Ignores all other errors.
 pub(crate) fn count_rdma_error(counters: &RdmaTokenCounters, error: &errors::Rejection) {
     let counter = match error.code() {
         "RDMANotSupported" => &counters.declined_requests,
@@ -275,9 +277,9 @@ impl Operations {
         Ok((put_result, headers))
     }
 
-    /// Writes an object or range into the client's memory, and adjusts `headers` for an empty HTTP
-    /// body. Returns `None` on success. If the transfer is not supported, returns the reason, and
-    /// the caller must send the data over HTTP.
+    /// Writes an object or range into the client's memory, and updates `headers` for a response
+    /// without an HTTP body. Returns `None` on success. If RDMA is not supported for this transfer,
+    /// returns the reason. The caller must then send the data over HTTP.
     pub(super) async fn deliver_by_rdma<T>(
         &self,
         request: &S3Request<T>,

@@ -1,10 +1,11 @@
-//! Control requests of S3 over RDMA: connect, disconnect, prepare, ready and cancel. Their
-//! arguments are HTTP headers.
+//! Control requests of S3 over RDMA. `connect` and `disconnect` manage a client's session.
+//! `prepare` negotiates a single transfer, `ready` runs it, and `cancel` abandons it. All arguments
+//! are HTTP headers.
 //!
-//! Control paths contain no bucket name, so these requests go to a dedicated s3s service that
-//! accepts any path. That service verifies the signature, which covers every `x-amz-*` header, and
-//! then routes the request here. An RDMA session belongs to the access key that signed the request.
-//! The operations are implemented in the `token` module of `api/rdma`.
+//! The URL paths of these requests contain no bucket name, so they go to a dedicated s3s service
+//! that accepts any path. That service verifies the signature, which covers every `x-amz-*` header,
+//! and then routes the request here. An RDMA session belongs to the access key that signed the
+//! request. The operations are implemented in the `token` module of `api/rdma`.
 
 use super::rdma_body::{count_rdma_error, record_transfer};
 use super::translate;
@@ -39,7 +40,7 @@ use tenfour_types::rdma_token::headers::{
 };
 use tenfour_types::{ChecksumKind, Headers, ObjectKey, UploadId, VersionRef};
 
-/// Disables bucket name validation, since control paths name no bucket.
+/// Disables bucket name validation, because the URL path of a control request is not a bucket name.
 pub struct AnyBucketName;
 
 impl NameValidation for AnyBucketName {
@@ -158,8 +159,7 @@ impl RdmaControlRoute {
                 "An RDMA control request must not have a body.",
             ));
         }
-        // Verify any checksum header against the empty HTTP body; it does not describe the data
-        // sent over RDMA.
+        // A checksum header describes the (empty) HTTP body, not the data sent over RDMA.
         verify_digests(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
         match path {
             CONNECT_PATH => {
@@ -533,8 +533,8 @@ fn control_error_to_rejection(error: ControlError) -> Rejection {
     }
 }
 
-/// Adds the `unsupported` protocol status header to a 501 error. Clients of the `hipobj-rc-v2`
-/// protocol read this header.
+/// If `error` is a 501, adds a `PROTOCOL_STATUS` header with the value `unsupported`. Clients of
+/// the `hipobj-rc-v2` protocol read this header.
 fn with_unsupported_status_header(error: Rejection) -> Rejection {
     if error.status() == Some(501) {
         error.with_header(PROTOCOL_STATUS, "unsupported")

@@ -133,8 +133,8 @@ impl Operations {
             &lifecycle_object,
         );
         headers.extend(transport_headers(transports));
-        // s3s responds with 206 only if the output's `content_range` is set, so copy the header
-        // into that field.
+        // The s3s crate responds with 206 only if the output's `content_range` is set, so copy the
+        // header into that field.
         let content_range = headers
             .get("content-range")
             .and_then(|value| value.to_str().ok())
@@ -264,8 +264,8 @@ impl Operations {
         Ok(response)
     }
 
-    /// Returns the checksum headers for a read by `partNumber`, or none if the object has no
-    /// composite checksum. For such a read, `response.manifest` lists only the requested part.
+    /// Returns the checksum headers for a read by `partNumber`, or no headers if the object has no
+    /// composite checksum. In such a read, the manifest lists only the requested part.
     async fn part_checksum_headers(
         &self,
         access_request: &AccessRequest,

@@ -30,7 +30,8 @@ const RULE_ID_CHARS_MAX: usize = 255;
 
 impl Operations {
     /// If the request is a replication write from another cluster, checks that the bucket accepts
-    /// replicas, and returns the source version's identity.
+    /// replicated objects, and returns the identity of the source version. Returns `None` for any
+    /// other request.
     pub(super) async fn checked_replica_identity(
         &self,
         extensions: &Extensions,
@@ -188,9 +189,9 @@ fn parse_configuration(
     ))
 }
 
-/// Parses the destination. `role` is the name of a remote, that is, another S3 store that an
-/// operator has registered. It may be written as an IAM role ARN, because tools such as Terraform
-/// require that form.
+/// Parses the destination. `role` is the name of a remote: another S3 store that an operator has
+/// registered. The name may be wrapped in an IAM role ARN, because tools such as Terraform require
+/// that form.
 fn parse_destination(role: &str, bucket_arn: &str) -> Result<Destination, Rejection> {
     let account_and_role_name = role
         .strip_prefix("arn:aws:iam::")
@@ -265,7 +266,6 @@ fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
     Ok(rule)
 }
 
-/// Returns a rule's prefix and tags.
 fn parse_prefix_and_tags(
     input: &ReplicationRule,
 ) -> Result<(String, Vec<(String, String)>), Rejection> {

@@ -1,5 +1,5 @@
-//! Handlers for Object Lock: a bucket's configuration, and the retention and legal holds of
-//! versions.
+//! Handlers for Object Lock: a bucket's lock configuration, and each object version's retention and
+//! legal hold.
 
 use super::operations::{Operations, access_request};
 use super::translate;

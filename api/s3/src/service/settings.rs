@@ -1,9 +1,9 @@
-//! Helpers for stored bucket settings, and handlers for the S3 settings that this server does not
+//! Helpers for stored bucket settings, and handlers for the S3 features that this server does not
 //! implement, such as transfer acceleration and request payment.
 //!
-//! For such a setting, a value is stored and returned if it requires no action from the server. Any
-//! other value is rejected. Reading an unset setting returns the same response as in S3, because
-//! bucket management tools query every setting.
+//! A setting for such a feature is accepted and stored only if it requires no action from the
+//! server. Reading a setting that was never set returns the same response as in S3, because bucket
+//! management tools query every setting.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
@@ -22,8 +22,8 @@ use tenfour_ops::requester::AccessRequest;
 
 const ACCELERATE_SETTING: &str = "accelerate";
 const PAYMENT_SETTING: &str = "requestPayment";
-/// Marks a setting as explicitly deleted from a bucket. Unlike an absent setting, a deleted one
-/// does not fall back to its default.
+/// The stored value of a setting that was explicitly deleted. An absent setting falls back to its
+/// default, but a deleted one does not.
 pub(super) const DELETED_SETTING: &str = "";
 
 /// A constant error response: code, status and message.
@@ -84,8 +84,9 @@ impl Operations {
         Ok(settings.documents.get(name).cloned())
     }
 
-    /// Removes a setting, and returns whether it was set. If it was not set, commits no metadata
-    /// command, so that the request succeeds even at a feature level too low for that command.
+    /// Removes a setting, and returns whether it was set. If it was not set, nothing is written to
+    /// the metadata service. The request then succeeds even if the cluster's feature level is too
+    /// low for changing settings.
     pub(super) async fn remove_setting(
         &self,
         access_request: &AccessRequest,
@@ -219,8 +220,8 @@ pub(super) fn malformed_xml(reason: &str) -> Rejection {
     )
 }
 
-/// Parses an XML bucket setting. The text is assumed to come from storage, so a failure is an
-/// internal error.
+/// Parses the XML of a bucket setting. A failure is reported as an internal error, because the XML
+/// is assumed to come from storage.
 pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Result<T, Rejection> {
     let parse_result = T::deserialize(&mut Deserializer::new(text.as_bytes()));
     parse_result.map_err(|error| {

@@ -19,7 +19,7 @@ use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{amend, buckets, condition_keys};
 
-/// Key under which a bucket's tags are stored in its settings.
+/// Name of the bucket setting that holds the bucket's tags.
 pub(super) const TAGGING_SETTING: &str = "tagging";
 
 impl Operations {

@@ -1,4 +1,4 @@
-//! Conversions between s3s types and the gateway's types.
+//! Conversions between the types of the s3s crate (the S3 protocol layer) and the gateway's types.
 
 use crate::body::expected::{parse, to_header_value};
 use crate::errors::{self, Rejection};
@@ -53,7 +53,7 @@ pub fn parse_part_number(number: i32) -> Result<u32, Rejection> {
         })
 }
 
-/// Validates a listing's page size, and caps it at 1,000.
+/// Validates a listing's page size. The default and the maximum are both 1,000.
 pub fn parse_list_limit(value: Option<i32>, parameter_name: &str) -> Result<u32, Rejection> {
     let limit = u32::try_from(value.unwrap_or(1000));
     limit.map(|limit| limit.min(1000)).map_err(|_| {
@@ -90,8 +90,9 @@ fn unix_seconds(time: Timestamp) -> i64 {
     OffsetDateTime::from(time).unix_timestamp()
 }
 
-/// Parses the ETags of a condition. s3s parses a list of ETags as one ETag with embedded quotes, so
-/// this function splits the list. Splitting at commas is safe because our ETags contain none.
+/// Parses the ETags of a condition. The s3s crate mistakes a list of ETags for one ETag with
+/// embedded quotes, so this function splits the list. Splitting at commas is safe because this
+/// server's ETags contain none.
 fn parse_etag_condition(condition: &ETagCondition) -> ETagMatch {
     let Some(etag_list) = condition.as_etag() else {
         return ETagMatch::Any;
@@ -221,7 +222,7 @@ pub fn parse_copy_range(text: &str) -> Result<(u64, u64), Rejection> {
     }
 }
 
-/// Checksums in the per-algorithm fields that s3s uses.
+/// Checksums as the s3s types hold them: one base64 string field for each algorithm.
 #[derive(Default)]
 pub struct ChecksumFields {
     pub crc32: Option<String>,
@@ -250,8 +251,8 @@ impl ChecksumFields {
         fields
     }
 
-    /// Parses the checksums sent by a client. The part count suffix of a composite checksum is
-    /// optional.
+    /// Parses the checksums sent by a client. A composite checksum's part count suffix (`-N`) is
+    /// optional, and is ignored.
     pub fn parse(&self) -> Result<Vec<Checksum>, Rejection> {
         let fields = [
             (ChecksumKind::Crc32, &self.crc32),

@@ -304,9 +304,9 @@ impl Operations {
         }
     }
 
-    /// Fills in the encryption and checksum from the completed object. A retried
-    /// CompleteMultipartUpload lacks both, because the upload no longer exists. Does nothing if the
-    /// object has since been replaced.
+    /// Fills in the encryption and checksum by reading the completed object. The result of a
+    /// retried CompleteMultipartUpload lacks both, because the upload no longer exists. Does
+    /// nothing if the object has since been replaced.
     async fn fill_encryption_and_checksum(
         &self,
         access_request: &AccessRequest,

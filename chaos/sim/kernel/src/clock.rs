@@ -15,8 +15,8 @@ pub fn wall_clock_offset_ns(clock: Clock) -> u64 {
     START_UNIX_TIME_NS.saturating_add_signed(clock.wall_offset_ns)
 }
 
-/// Overrides glibc's `clock_gettime`, because glibc's version uses the vDSO and so bypasses system
-/// call interception.
+/// Overrides glibc's `clock_gettime`. glibc's version uses the vDSO, so the simulator, which
+/// intercepts only system calls, would never see the call.
 ///
 /// # Safety
 /// Same requirements as `clock_gettime`.

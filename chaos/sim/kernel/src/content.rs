@@ -15,8 +15,8 @@ static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 type Page = Option<Box<[u8; PAGE_BYTES]>>;
 
-/// The file length and page contents from before a set of unflushed changes, so that a power cut
-/// can undo the changes.
+/// The file length and page contents as they were before some unflushed changes. A power cut uses
+/// them to undo those changes.
 #[derive(Default)]
 struct UndoRecord {
     len: u64,
@@ -27,7 +27,8 @@ struct UndoRecord {
 pub struct FileContent {
     pub len: u64,
     pages: Vec<Page>,
-    /// Undo records, oldest first. There can be several while a flush is in progress.
+    /// Undo records, oldest first. A write during a flush starts a new record, so there can be
+    /// several.
     undo_records: Vec<UndoRecord>,
     /// Number of undo records, counted from the oldest, that the flush in progress covers.
     flushing_record_count: usize,

@@ -1,8 +1,8 @@
 //! The file descriptor table, and `epoll` readiness notification.
 //!
 //! Simulated descriptors start at [`FIRST_FD`]. Lower descriptors belong to the real kernel, and
-//! are used only for file-backed memory. As in POSIX, a new descriptor gets the lowest free number,
-//! except that the numbers held by a killed machine are never reused.
+//! are used only for file-backed memory. As in POSIX, a new descriptor gets the lowest free number.
+//! However, the numbers that a killed machine held are never reused.
 //!
 //! Invariant: the last close of a file removes the file from every epoll set.
 
@@ -19,8 +19,8 @@ pub struct OpenFile {
     /// Number of descriptors and other references to this file.
     pub ref_count: usize,
     pub is_blocking: bool,
-    /// The epoll sets that watch this file, as (file id of the epoll set, descriptor under which
-    /// this file is registered).
+    /// The epoll sets that watch this file. Each entry holds the epoll set's file id, and the
+    /// descriptor under which this file is registered in that set.
     pub watchers: Vec<(usize, i32)>,
     pub kind: FileKind,
 }
@@ -99,8 +99,8 @@ impl DescriptorTable {
         FIRST_FD + free_index as i32
     }
 
-    /// Prevents reuse of a descriptor, so that a killed machine's remaining threads cannot reach
-    /// another machine's file through it.
+    /// Prevents reuse of a killed machine's descriptor. Otherwise, that machine's remaining threads
+    /// could reach another machine's file through it.
     pub fn retire_fd(&mut self, fd: i32) {
         self.fds[(fd - FIRST_FD) as usize] = Some((0, DEAD_MACHINE));
     }

@@ -1,8 +1,7 @@
 //! The simulated file system. Each machine keeps its files in its own top-level directory.
 //!
 //! Like a file, a directory keeps undo records of its changes since the last flush. A power cut
-//! reverts the most recent changes; the simulation's random seed determines how many. A rename
-//! within one directory is atomic.
+//! reverts a random number of the most recent changes. A rename within one directory is atomic.
 
 use super::content::FileContent;
 use super::random::Random;
@@ -28,7 +27,7 @@ pub enum DiskFault {
     Failing,
 }
 
-/// On a failing disk, one call in this many fails.
+/// On a disk with `DiskFault::Failing`, each call fails with probability 1 / `CALLS_PER_FAILURE`.
 const CALLS_PER_FAILURE: u64 = 16;
 
 /// A file or directory.
@@ -60,8 +59,8 @@ pub struct Disks {
     pub faults: BTreeMap<Machine, DiskFault>,
 }
 
-/// The result of path resolution: the parent directory, and the last path component, which may not
-/// exist.
+/// The result of path resolution: the parent directory and the last path component. That component
+/// need not exist.
 pub struct Entry<'a> {
     pub dir: u64,
     pub name: &'a str,
@@ -164,7 +163,8 @@ impl Disks {
         Ok(last_entry)
     }
 
-    /// Atomically updates entries of one directory. `None` removes the entry.
+    /// Atomically updates entries of one directory. Each change maps a name to its new inode
+    /// number, or to `None` to remove the name.
     pub fn update_entries(
         &mut self,
         dir_inode: u64,
@@ -188,8 +188,8 @@ impl Disks {
         Ok(())
     }
 
-    /// Makes a directory's changes durable. Also frees the inodes that are unlinked and not open,
-    /// since a power cut can no longer restore their directory entries.
+    /// Makes a directory's changes durable. Also frees the inodes that those changes unlinked,
+    /// unless they are open: a power cut can no longer restore their directory entries.
     pub fn flush_dir(&mut self, dir_inode: u64) -> Result<(), i32> {
         let undo_records = std::mem::take(&mut self.dir(dir_inode)?.undo_records);
         for inode in undo_records

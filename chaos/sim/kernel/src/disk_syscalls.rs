@@ -92,8 +92,8 @@ pub fn handle_file_syscall(
         libc::SYS_stat | libc::SYS_lstat => {
             with_inode_at_path(cwd, arg0, |world, inode| stat(world, inode, arg1))
         }
-        // If its first `statx` fails, the standard library calls `statx` again with a null path to
-        // test whether the kernel supports the call.
+        // If its first `statx` call fails, Rust's standard library tests whether the kernel
+        // supports the call. It passes a null path, and expects `EFAULT`.
         libc::SYS_statx if arg1 == 0 => to_syscall_result(Err(libc::EFAULT)),
         libc::SYS_statx => {
             with_inode_at_path(descriptor, arg1, |world, inode| statx(world, inode, arg4))
@@ -311,7 +311,8 @@ fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
     }))
 }
 
-/// Implements `fsync`. Writes made before the call are durable when it returns.
+/// Implements `fsync`, `fdatasync` and `sync_file_range`. Writes made before the call are durable
+/// when it returns.
 fn flush(fd: i32) -> SyscallResult {
     let inode_and_latency = borrow_world(|world| {
         let inode = inode_of_fd(world, fd)?;
@@ -358,7 +359,7 @@ fn flock(fd: i32, operation: i32) -> SyscallResult {
     )
 }
 
-/// Returns the inode's mode, size, link count and modification time.
+/// Returns the inode's mode, size in bytes, link count, and modification time in nanoseconds.
 fn inode_attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32> {
     let inode_info = world.disks.get(inode)?;
     Ok(match &inode_info.kind {

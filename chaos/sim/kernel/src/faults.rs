@@ -12,7 +12,7 @@ pub fn kill(machine: Machine) {
 }
 
 /// Cuts a machine's power. `dir` is the directory that holds the machine's files; unflushed changes
-/// under it may be lost. Peers are not notified.
+/// under it may be lost. The other ends of the machine's TCP connections are not notified.
 pub fn cut_power(machine: Machine, dir: &str) {
     with_world(|world| {
         world.drop_connections_silently(machine);
@@ -54,8 +54,8 @@ pub fn set_tcp_segments_delayed(machine: Machine, is_delayed: bool) {
     with_world(|world| world.network.set_long_delays(machine, is_delayed));
 }
 
-/// Resets each of a machine's connections to other machines with probability 1/2. A request in
-/// flight may then be executed although its response is lost.
+/// Resets each of a machine's connections to other machines with probability 1/2. A server may then
+/// execute a request whose response never reaches the client.
 pub fn reset_connections(machine: Machine) {
     with_world(|world| {
         for stream_id in world.descriptors.stream_ids() {
@@ -86,8 +86,8 @@ pub fn freeze(machine: Machine, is_frozen: bool) {
     with_world(|world| world.threads.freeze(machine, is_frozen));
 }
 
-/// Sets a machine's wall-clock offset, and the speed of its clocks. `rate` is in units of 1/1024:
-/// at 1024, the clocks advance as fast as the simulation's global time.
+/// Sets a machine's wall-clock offset, and the speed of its clocks. At a speed of 1024, the clocks
+/// advance as fast as the simulation's global time.
 pub fn set_clock(machine: Machine, wall_offset_ns: i64, rate: u64) {
     with_world(|world| {
         let now = world.now;

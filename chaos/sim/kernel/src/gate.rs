@@ -1,9 +1,9 @@
 //! Intercepts all system calls of this process, using Linux's *syscall user dispatch*.
 //!
 //! While [`INTERCEPTING`] is set, the real kernel raises `SIGSYS` for each `syscall` instruction
-//! instead of executing it. This also covers calls made by the standard library, by glibc and by
-//! inline assembly, so no call can be missed. Only calls made from the assembly stub below, "the
-//! gate", reach the real kernel. A call that the simulation does not implement aborts the run and
+//! instead of executing it. This covers calls from the standard library, glibc and inline assembly,
+//! so no call can be missed. The only exception is the assembly stub below, called the gate: its
+//! calls reach the real kernel. A call that the simulation does not implement aborts the run and
 //! prints the call's number.
 //!
 //! Handling a signal costs more than simulating a typical call. This module therefore also

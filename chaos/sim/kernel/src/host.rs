@@ -1,5 +1,5 @@
-//! Sets up the real process for reproducible runs: no address space randomisation, CPU pinning and
-//! a CPU time limit.
+//! Sets up the real process for reproducible runs. Disables address space randomisation, pins the
+//! process to a CPU, and limits its CPU time.
 
 use std::time::Duration;
 
@@ -70,8 +70,8 @@ pub fn limit_cpu_time_and_malloc_arenas(max_cpu_time: Duration) {
     }
 }
 
-/// Returns whether tracing is enabled. Tracing is enabled by passing a regular file as descriptor 0
-/// (standard input); the trace is written to that descriptor.
+/// Returns whether tracing is enabled. To enable it, pass a regular file as descriptor 0 (standard
+/// input). The trace is written to that file.
 pub fn is_tracing_enabled() -> bool {
     // SAFETY: `stat` is plain data, and has the size that `fstat` expects.
     unsafe {

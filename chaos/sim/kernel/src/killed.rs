@@ -5,8 +5,9 @@
 //! and block all other replicas. A real cluster does not have this problem, because each replica is
 //! a separate process.
 //!
-//! Killed threads therefore keep running until they make a system call that sled never makes. They
-//! belong to no machine and their descriptors are closed, so they cannot affect the simulation.
+//! Killed threads therefore keep running until they make a system call that sled never makes.
+//! Meanwhile they cannot affect the simulation, because they belong to no machine and their
+//! descriptors are closed.
 
 use super::threads;
 use super::world::{Machine, borrow_world};
@@ -27,9 +28,9 @@ pub fn park_if_killed_outside_sled(syscall_number: libc::c_long, arguments: [usi
     }
 }
 
-/// Returns whether sled could make this system call, either while it holds a lock or while one of
-/// its pool threads is starting, before the thread has named itself with `prctl`. In both cases,
-/// sled's futex waits have no timeout, so a timed wait is not from sled.
+/// Returns whether this system call could come from sled, in one of two situations: sled holds a
+/// lock, or one of its pool threads is starting and has not yet named itself with `prctl`. In both
+/// situations, sled waits on futexes without a timeout, so a timed wait is not from sled.
 fn may_come_from_sled(
     syscall_number: libc::c_long,
     [_, op, _, timeout_address, ..]: [usize; 6],

@@ -5,8 +5,10 @@
 //! is fully determined by its random seed. This crate does not depend on tenfour.
 //!
 //! The entry points are [`init`], which creates the simulated world, and [`start_process`], which
-//! runs a program on one machine. `gate` intercepts system calls, `syscalls` dispatches them,
-//! `threads` is the scheduler, and [`faults`] injects faults.
+//! runs a program on one machine.
+//!
+//! The module `gate` intercepts system calls, `syscalls` dispatches them, `threads` schedules the
+//! threads, and [`faults`] injects faults.
 //!
 //! The crate uses x86-64 registers and system call numbers. On other architectures it is empty.
 #![cfg(target_arch = "x86_64")]
@@ -99,7 +101,8 @@ pub fn start_process(machine: Machine, process_main: impl FnOnce() -> i32 + Send
     drop(spawn_result);
 }
 
-/// Exits the current simulated process. On machine 0, exits the real process.
+/// Exits the current simulated process. On machine 0, which runs the simulation's driver, exits the
+/// real process instead.
 fn exit_process(status: i32) -> ! {
     let machine = borrow_world(|world| world.machine());
     if machine == killed::DEAD_MACHINE {

@@ -12,8 +12,8 @@ const REMOTE_LATENCY_RANGE_NS: (u64, u64) = (30_000, 200_000);
 /// On average, one TCP segment in this many gets a latency from `LATENCY_SPIKE_RANGE_NS`.
 const SEGMENTS_PER_LATENCY_SPIKE: u64 = 200;
 const LATENCY_SPIKE_RANGE_NS: (u64, u64) = (1_000_000, 20_000_000);
-/// For the machines in `Network::machines_with_long_delays`, one segment in this many is delayed so long
-/// that its sender may time out and retry.
+/// On the machines in `Network::machines_with_long_delays`, one segment in this many gets a latency
+/// from `LONG_DELAY_RANGE_NS`. That is long enough for the sender to time out and retry.
 const SEGMENTS_PER_LONG_DELAY: u64 = 30;
 const LONG_DELAY_RANGE_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 
@@ -71,9 +71,9 @@ impl Network {
         extra_latency_ns + random.between(min_ns, max_ns)
     }
 
-    /// Reserves time for a segment on a bandwidth-limited link, and returns the segment's queueing
-    /// and transmission time in nanoseconds, or 0 if the link has no limit. All connections between
-    /// two machines share one queue per direction.
+    /// Reserves time for a segment on a bandwidth-limited link. Returns the segment's queueing and
+    /// transmission time in nanoseconds, or 0 if the link has no limit. All connections between two
+    /// machines share one queue per direction.
     pub fn reserve_transmission_time(
         &mut self,
         now_ns: u64,

@@ -1,9 +1,10 @@
 //! TCP between simulated machines. Streams can be delayed, cut or reset, but their data is never
 //! corrupted.
 //!
-//! Each direction of a stream is a queue of segments with arrival times. Order is preserved within
-//! a stream, but not across streams. While the network link is cut, segments stay queued, as if
-//! they were being retransmitted. A connection times out if its peer stays silent.
+//! A stream is one end of a connection. Each direction of a connection is a queue of TCP segments
+//! with arrival times. Order is preserved within a connection, but not across connections. While
+//! the network link is cut, segments stay queued, as if they were being retransmitted. A connection
+//! times out if its peer stays silent.
 
 use super::descriptors::FileKind;
 use super::world::{Event, Machine, World};
@@ -515,7 +516,7 @@ impl World {
         self.schedule_segment_arrival(file_id, Segment::Connected, delay_ns);
     }
 
-    /// Takes the next connection from a listener's backlog.
+    /// Takes the next connection from a listener's backlog, and returns its stream id.
     pub fn accept(&mut self, file_id: usize) -> Result<usize, i32> {
         match self.descriptors.get(file_id).map(|file| &mut file.kind) {
             Some(FileKind::Listener(listener)) => listener.backlog.pop_front().ok_or(libc::EAGAIN),

@@ -1,8 +1,9 @@
 //! Detects and suspends threads that busy-wait on memory without making system calls.
 //!
-//! A timer samples the running thread. The thread is spinning if its registers and the top of its
-//! stack match earlier samples, and it has made no simulated system call since those samples. A
-//! thread that makes progress has different registers in each sample, and is not suspended.
+//! A timer samples the registers and the top of the stack of the running thread. The thread is
+//! spinning if a sample matches an earlier one, and the thread has made no simulated system call in
+//! between. A thread that makes progress has different registers in each sample, and is not
+//! suspended.
 //!
 //! The timer fires at nondeterministic points. The run is still reproducible, because a spinning
 //! thread's state does not depend on when the thread is suspended.
@@ -14,8 +15,8 @@ use super::world::try_borrow_world;
 /// Sampling interval, in CPU time.
 const SAMPLE_INTERVAL_US: i64 = 1_000;
 /// Number of words per sample. A sample holds the registers, including the instruction pointer and
-/// flags. Its last word is a digest of the top of the stack, because loop counters may be stored
-/// there.
+/// flags. Its last word is a digest of the top of the stack, because the stack may hold loop
+/// counters.
 const SAMPLE_WORDS: usize = 19;
 /// A sample covers `SAMPLED_STACK_BYTES` of the stack, starting `RED_ZONE_BYTES` below the stack
 /// pointer.
@@ -23,8 +24,9 @@ const RED_ZONE_BYTES: usize = 128;
 const SAMPLED_STACK_BYTES: usize = 1024;
 /// A thread counts as spinning once this many of its samples have matched an earlier sample.
 const SPIN_REPEAT_THRESHOLD: u32 = 3;
-/// Simulated time for which a spinning thread is first suspended. The time doubles with each
-/// further suspension, because detecting each spin costs real time.
+/// Simulated time for which a spinning thread is first suspended. Each further suspension lasts
+/// twice as long, up to `SUSPEND_DOUBLINGS_MAX` doublings. Longer suspensions mean fewer
+/// detections, each of which costs real time.
 const INITIAL_SUSPEND_NS: u64 = 400_000;
 const SUSPEND_DOUBLINGS_MAX: u32 = 3;
 /// Number of samples kept. Spin loops of up to this many instructions are always detected.

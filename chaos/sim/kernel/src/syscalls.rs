@@ -13,8 +13,8 @@ use super::{abort, disk_syscalls, exit_process, killed, socket_syscalls, user};
 /// Descriptors below this value belong to the real kernel, and are used for file-backed memory.
 const FIRST_SIMULATED_FD: i32 = super::descriptors::FIRST_FD;
 
-/// Name prefix of sled's pool threads. The pool is process-wide and serves all machines, so killing
-/// a machine must not kill these threads.
+/// Name prefix of the pool threads of sled, the metadata replicas' embedded database. The pool is
+/// process-wide and serves all machines, so killing a machine must not kill these threads.
 const SLED_THREAD_NAME_PREFIX: &str = "sled-";
 
 /// A raw system call result: a negative value is `-errno`.

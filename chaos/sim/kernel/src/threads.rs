@@ -55,14 +55,14 @@ pub struct Scheduler {
     futex_waiters: BTreeMap<usize, VecDeque<usize>>,
     /// Futex words on which `pthread_join` waits. The real kernel clears them when a thread exits.
     join_futexes: Vec<usize>,
-    /// Frozen machines, each with the threads that will become runnable when the machine is
-    /// resumed.
+    /// Suspended (frozen) machines, each with the ids of the threads that will become runnable when
+    /// the machine is resumed.
     frozen_machines: BTreeMap<Machine, Vec<usize>>,
 }
 
-/// TID of the real thread that has the turn, or 0 while a thread is starting. It is kept outside
-/// `World` for the spin detector's signal handler, which may run on a thread that does not have the
-/// turn and so must not access `World`.
+/// TID of the real thread that has the turn, or 0 while a thread is starting. The spin detector's
+/// signal handler reads it. That handler may run on a thread that does not have the turn, and so
+/// must not access `World`. The value is therefore kept outside `World`.
 static RUNNING_TID: AtomicI32 = AtomicI32::new(0);
 
 /// Whether threads and clocks are being simulated.
@@ -160,7 +160,7 @@ impl Scheduler {
     }
 
     /// Queues the current thread on the futex word at `address`. `is_join` marks a wait in
-    /// `pthread_join`, whose word is cleared by the real kernel rather than by a simulated thread.
+    /// `pthread_join`. For such a wait, the real kernel clears the word, not a simulated thread.
     pub fn add_futex_waiter(&mut self, address: usize, is_join: bool) {
         self.futex_waiters
             .entry(address)
@@ -307,8 +307,9 @@ fn reap_exiting_thread() {
     borrow_world(|world| world.threads.wake_joiners());
 }
 
-/// Blocks the current thread until it is woken, or until `deadline` in world time. Returns `true`
-/// if it was woken, and `false` on timeout.
+/// Blocks the current thread until it is woken, or until the simulation's global time
+/// (`World::now`) reaches `deadline`. Returns `true` if the thread was woken, and `false` on
+/// timeout.
 pub fn wait(deadline: Option<u64>) -> bool {
     borrow_world(|world| {
         let current_id = world.threads.current_thread_id;

@@ -1,5 +1,5 @@
-//! The trace of a run: a hash of every step (simulated system call), used to check determinism, and
-//! an optional text log.
+//! The trace of a run. It consists of a digest of all steps (simulated system calls), and an
+//! optional text log. Comparing the digests of two runs checks that they are deterministic.
 //!
 //! Logging neither allocates nor calls into the simulated system, so enabling it does not change
 //! the run.
@@ -8,8 +8,8 @@ use super::gate::real_syscall;
 use std::fmt::Write;
 
 /// The text log is written to descriptor 0 (standard input), which the parent process opens for
-/// writing. Passing the log's path to this process instead would make the memory layout, and so the
-/// run, depend on the path's length.
+/// writing. The log's path is not passed as an argument, because its length would change this
+/// process's memory layout, and with it the run.
 pub const TRACE_FD: usize = 0;
 const BUFFER_BYTES: usize = 1 << 16;
 const LINE_BYTES_MAX: usize = 2048;

@@ -48,7 +48,7 @@ pub fn write_value<T>(address: usize, value: T) {
     }
 }
 
-/// Returns the address and length of each buffer of a vectored call.
+/// Reads the array of `count` `iovec`s at `address`. Yields the address and length of each buffer.
 pub fn iovecs(address: usize, count: usize) -> impl Iterator<Item = (usize, usize)> {
     (0..count).filter_map(move |index| {
         let iovec: libc::iovec = read_value(address + index * size_of::<libc::iovec>())?;

@@ -39,9 +39,9 @@ pub struct World {
 pub enum Event {
     /// A thread's wait times out. Ignored if that wait has already ended.
     Timeout { thread: usize, wait_id: u64 },
-    /// The next segment of a stream arrives.
+    /// The next TCP segment arrives at a stream socket.
     SegmentArrival { stream: usize },
-    /// A connection request arrives.
+    /// A connecting stream's SYN arrives at the server.
     Connect { stream: usize, retry_count: u32 },
     /// A stream sends a keep-alive probe to its peer.
     Probe { stream: usize },
@@ -54,8 +54,8 @@ pub struct Clock {
     pub wall_offset_ns: i64,
     /// Nanoseconds by which this clock advances per 1024 ns of world time; 1024 means no drift.
     pub speed_per_1024: u64,
-    /// The world time at which `rate` last changed, and this clock's reading at that time, in
-    /// nanoseconds.
+    /// The world time at which `speed_per_1024` last changed, and this clock's reading at that
+    /// time. Both are in nanoseconds.
     pub last_rate_change: (u64, u64),
 }
 

@@ -1,5 +1,5 @@
-//! Batch requests of the workload. Each item is recorded as a separate operation with the batch's
-//! start and end times, so the checkers apply the same invariants as to a single request.
+//! Batch requests of the workload. Each item of a batch is recorded as a separate operation, with
+//! the batch's start and end times. The history checkers thus treat it like a single request.
 
 use super::{COLD_KEY_COUNT, HOT_KEY_COUNT, OPERATION_TIMEOUT, WRITE_ONCE_KEY_COUNT, Worker};
 use crate::load::history::{Action, Condition, Outcome};
@@ -10,8 +10,8 @@ use tenfour_client::native::{GetItem, Range};
 use tokio::time::timeout;
 
 const BATCH_KEYS_MAX: usize = 6;
-/// Each value gets one of these size limits at random. Most values are small enough to travel in
-/// the batch request; the client sends the few larger ones as separate PUTs.
+/// Each object in a PUT batch gets one of these size limits at random. Most objects are small
+/// enough to travel in the batch request; the SDK sends the few larger ones as separate PUTs.
 const VALUE_SIZE_LIMITS: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];
 const TIMEOUT_REASON: &str = "the batch request timed out";
 

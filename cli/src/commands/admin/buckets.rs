@@ -173,8 +173,8 @@ fn display_name(config: &Config, access_key: &str) -> String {
 }
 
 /// Resolves a user name or access key, or the root user if `name_or_key` is `None`. Returns the
-/// user's credentials, preferring an enabled access key, and the id under which the user owns
-/// buckets.
+/// user's credentials and the id under which the user owns buckets. If the user has several access
+/// keys, prefers an enabled one.
 fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a User, String)> {
     let Some(name_or_key) = name_or_key else {
         let root = root_user(config).context("the cluster has no root user")?;

@@ -8,7 +8,7 @@ use tenfour_access::policy::Finding;
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_ops::policy_check::findings;
 
-/// Prints the findings, and fails if there are any.
+/// Prints each statement that can never match, and fails if there is one.
 pub async fn run(session: &Session) -> Result<()> {
     let config = session.metadata().await?.refresh_config().await?;
     let findings = findings(&config);

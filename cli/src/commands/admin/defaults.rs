@@ -8,11 +8,11 @@ use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT_NAME};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
-/// Maximum number of attempts to update the defaults. They are stored with the IAM documents, so an
-/// attempt fails if users or policies change concurrently.
+/// Maximum number of attempts to update the defaults. The defaults are stored with the IAM
+/// documents, so an attempt fails if users or policies change concurrently.
 const ATTEMPTS_MAX: usize = 10;
 
-/// On or off.
+/// The value of an option that is either on or off.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Switch {
     /// Enabled.

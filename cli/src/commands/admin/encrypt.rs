@@ -24,7 +24,7 @@ pub struct EncryptArguments {
     /// Encrypt only objects whose keys have this prefix.
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: String,
-    /// Encrypt only objects whose keys sort after this one, to resume an earlier run.
+    /// Encrypt only objects whose keys sort after KEY. Use this to resume an earlier run.
     #[arg(long, value_name = "KEY")]
     after: Option<String>,
     /// Rate limit in bytes per second [default: unlimited].

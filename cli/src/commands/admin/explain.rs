@@ -21,7 +21,7 @@ pub struct ExplainArguments {
     /// Resource ARN, such as arn:aws:s3:::bucket/key; * for actions without a resource.
     #[arg(long, value_name = "ARN")]
     resource: String,
-    /// Condition keys of the request, such as aws:SourceIp=10.0.0.1 or
+    /// Condition keys of the simulated request, such as aws:SourceIp=10.0.0.1 or
     /// s3:ExistingObjectTag/team=red. The request time is always the current time. The source
     /// address defaults to 127.0.0.1.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]

@@ -1,8 +1,10 @@
-//! `tenfour admin gateway`: lists gateways, and ends the leases of those that will not return.
+//! `tenfour admin gateway`: lists gateways, and ends the leases of gateways that are permanently
+//! gone.
 //!
-//! Each gateway holds a lease. While it does, deleted data that it might still be reading is not
-//! reclaimed, even if the gateway is unresponsive. The metadata service ends an unresponsive
-//! gateway's lease after `gateway_out_after_ms`. The `forget` subcommand ends it immediately.
+//! Each gateway holds a lease from the metadata service. While the lease exists, deleted data that
+//! the gateway might still be reading is not reclaimed, even if the gateway is unresponsive. The
+//! metadata service ends an unresponsive gateway's lease after `gateway_out_after_ms`. The `forget`
+//! subcommand ends the lease immediately.
 //!
 //! Ending a lease is safe even if the gateway is alive: its writes under the old lease are
 //! rejected, and it acquires a new lease.

@@ -47,8 +47,8 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
                 "capacity_bytes": disk["capacity_bytes"], "shards": disk["shards"], "directory": disk["folder"], "problem": disk["why"],
             })
         };
-        // Omit lost disks that have been replaced, which are recognised by their node no longer
-        // reporting their health.
+        // Omit lost disks that have been replaced. A node no longer reports the health of a disk
+        // that has been replaced.
         let is_current = |disk: &&Value| disk["state"] != "lost" || !disk["healthy"].is_null();
         let node_disks: Vec<Value> = node_disks
             .iter()
@@ -72,7 +72,7 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
     Ok((nodes, disks))
 }
 
-/// Prints JSON objects as a table, and sets them as the `--json` result. `columns` holds each
+/// Prints `json_rows` as a table, and sets them as the `--json` result. `columns` holds each
 /// column's title and JSON field name.
 fn print_table(session: &Session, objects: Vec<Value>, columns: &[(&str, &str)]) {
     let format_cell = |object: &Value, field: &str| match &object[field] {
@@ -120,8 +120,8 @@ pub(super) async fn list_disks(session: &Session) -> Result<()> {
         ("problem", "problem"),
     ];
     let disks = fetch_nodes_and_disks(session).await?.1;
-    // Nodes report a directory and a problem only for disks that are out of service. If no disk is,
-    // omit those two columns.
+    // Nodes report a directory and a problem only for disks that are out of service. If all disks
+    // are in service, omit those two columns.
     let has_problems = disks.iter().any(|disk| !disk["problem"].is_null());
     let column_count = if has_problems {
         columns.len()
@@ -163,8 +163,8 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
             .replicas
             .iter()
             .find(|(_, replica)| replica.replica == id);
-        // `status.unreachable` lists addresses without replica ids. An address can be matched to a
-        // replica only if exactly one member and exactly one address did not respond.
+        // `status.unreachable` lists addresses without replica ids. An address can therefore be
+        // matched to a replica only if exactly one replica and exactly one address did not respond.
         let unreachable_address = status
             .unreachable
             .first()

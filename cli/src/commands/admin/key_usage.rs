@@ -26,7 +26,8 @@ pub struct KeyUsageArguments {
     bucket: Option<String>,
 }
 
-/// Totals for one bucket, encryption mode and key.
+/// Totals for one combination of bucket, encryption mode and encryption key. `objects` counts only
+/// current versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 struct KeyUsage {
     bucket: String,

@@ -34,13 +34,13 @@ pub struct MasterKeyArguments {
 /// Subcommands of `tenfour admin kms`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum KmsCommand {
-    /// List the cluster's keys, each with the buckets that use it as their default key.
+    /// List the cluster's keys, and the buckets that use each one as their default key.
     List(MasterKeyArguments),
     /// Count the objects in each bucket by encryption key. Unencrypted objects are counted too.
     /// Scans all versions; uploads in progress are not counted.
     Usage(KeyUsageArguments),
     /// Check that the master keys can decrypt the cluster's encryption keys, and that the
-    /// configured external key services respond; exit status 1 if not.
+    /// configured external key services respond. Exits with status 1 if a check fails.
     Status(MasterKeyArguments),
     /// Create a key for SSE-KMS.
     Create {
@@ -74,8 +74,8 @@ pub enum KmsCommand {
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Require explicit permission to use a key. SSE-KMS requests with it then need a policy that
-    /// allows kms:GenerateDataKey (to write) or kms:Decrypt (to read).
+    /// Require explicit permission to use a key. SSE-KMS requests that use the key then need a
+    /// policy that allows kms:GenerateDataKey (to write) or kms:Decrypt (to read).
     Restrict {
         /// Key id.
         id: String,
@@ -96,7 +96,7 @@ pub enum KmsCommand {
         /// Key id.
         id: String,
         /// Waiting period, measured by the cluster's clock. During this period the key cannot be
-        /// used, and `cancel-deletion` can still cancel the deletion.
+        /// used, and `cancel-deletion` can still save it.
         #[arg(long, value_name = "TIME", default_value_t = DEFAULT_DELETION_DELAY)]
         wait: Period,
         /// Repeat the key id to skip the confirmation prompt.
@@ -105,7 +105,7 @@ pub enum KmsCommand {
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Cancel the deletion of a key. The key stays disabled until it is enabled.
+    /// Cancel the deletion of a key. The key stays disabled until you run `enable`.
     CancelDeletion {
         /// Key id.
         id: String,
@@ -380,8 +380,9 @@ async fn schedule_key_deletion(
     Ok(())
 }
 
-/// Re-encrypts (reseals) all keys with the newest master key. Afterwards, a gateway without that
-/// master key cannot use any encryption key. This command cannot verify that every gateway has it.
+/// Re-encrypts (reseals) all keys with the newest master key. Afterwards, a gateway that lacks that
+/// master key cannot use any encryption key. This command cannot verify that every gateway has the
+/// master key.
 async fn reseal(session: &Session, master_keys: &MasterKeys) -> Result<()> {
     let Some(new_master_key) = master_keys.iter().next_back() else {
         bail!("{}", KeyError::NoMasterKey)

@@ -1,5 +1,6 @@
 //! `tenfour admin level`: shows or raises the cluster's feature level, and lists the processes that
-//! an upgrade is waiting for.
+//! an upgrade is waiting for. The feature level determines which features are enabled, and cannot
+//! exceed what every process supports.
 
 use crate::commands::session::{Session, outln};
 use anyhow::Result;
@@ -9,9 +10,9 @@ use tenfour_report::level::to_text;
 /// Options of `tenfour admin level`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct LevelArguments {
-    /// Raise the feature level now, to the highest that all processes support. Without this flag,
-    /// the level is raised automatically one minute after the last process that runs an older
-    /// version has stopped.
+    /// Raise the feature level now, to the highest level that all processes support. Without this
+    /// flag, the level rises automatically one minute after the last process with an older version
+    /// has stopped.
     #[arg(long)]
     raise: bool,
 }

@@ -68,11 +68,11 @@ pub enum AdminCommand {
     /// Show or change the defaults for new buckets: object ownership (ACLs) and the public access
     /// block.
     Defaults(DefaultsArguments),
-    /// Check whether a user may perform an action, and show the deciding statement; exit status 1
-    /// if denied.
+    /// Check whether a user may perform an action, and show the policy statement that decides it.
+    /// Exits with status 1 if the action is denied.
     Explain(ExplainArguments),
-    /// List the statements in stored policies that can never match a request; exit status 1 if
-    /// there are any.
+    /// List the statements in stored policies that can never match a request. Exits with status 1
+    /// if there are any.
     CheckPolicies,
     /// Encrypt the unencrypted objects of a bucket while it stays online.
     ///
@@ -87,14 +87,15 @@ pub enum AdminCommand {
     Quota(QuotaCommand),
     /// Show how many objects and bytes each bucket holds.
     Usage(UsageArguments),
-    /// List, add, drain, replace and remove nodes, or put a node that was marked out back into
-    /// service.
+    /// List, add, drain, replace and remove nodes, or return a node to service after it was marked
+    /// out because of a long outage.
     #[command(subcommand)]
     Node(NodeCommand),
     /// List disks.
     #[command(subcommand)]
     Disk(inventory::DiskCommand),
-    /// List gateways, or end the lease of one that is permanently gone.
+    /// List gateways, or end the lease of a permanently stopped gateway so that deleted data can be
+    /// reclaimed.
     #[command(subcommand)]
     Gateway(GatewayCommand),
     /// Create, rotate, disable and delete the cluster's encryption keys, and change the master key.
@@ -140,15 +141,18 @@ pub enum AdminCommand {
     /// Show which replicas host each metadata group, or move a group to another replica, while the
     /// cluster stays online.
     MoveGroup(MoveGroupArguments),
-    /// Show the data and parity shard counts of stripes, or set how many node losses a small
+    /// Show how many data and parity shards the stripes have, or set how many node losses a small
     /// cluster survives.
     ///
-    /// A small cluster shortens its stripes: three nodes write 8+4 instead of 10+4. Gateways
-    /// rewrite objects that are stored in wider stripes in the background, as long as all nodes are
-    /// up and a fifth of the space is free. The old stripes still appear in the counts until the
-    /// next metadata backup lets them be freed, so nothing is rewritten if automatic metadata
-    /// backups are disabled. Objects encrypted with a client's key (SSE-C) must be copied by their
-    /// owners.
+    /// A small cluster uses narrower stripes: three nodes write 8+4 instead of 10+4. In the
+    /// background, gateways rewrite objects that are stored in wider stripes. They do so only while
+    /// all nodes are up and a fifth of the space is free.
+    ///
+    /// The old stripes can be freed only after the next metadata backup, and appear in the counts
+    /// until then. Nothing is therefore rewritten if automatic metadata backups are disabled.
+    ///
+    /// Gateways cannot rewrite objects that are encrypted with a client's key (SSE-C). Their owners
+    /// must copy them.
     Stripes(stripes::StripesArguments),
     /// Show the cluster's feature level and the processes that an upgrade is waiting for, or raise
     /// the level.
@@ -168,8 +172,8 @@ pub enum AdminCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Ask the nodes to read and verify every shard of every stripe; exit status 1 if any shard is
-    /// missing or damaged.
+    /// Ask the nodes to read and verify every shard of every stripe. Exits with status 1 if any
+    /// shard is missing or damaged.
     Verify {
         /// Transport to the nodes: auto, verbs, shm or tcp.
         #[arg(long, default_value_t = Fabric::Auto)]

@@ -1,5 +1,5 @@
 //! `tenfour admin move-group`: shows which replicas (metadata server processes) host each metadata
-//! group, and moves groups between replicas while the cluster stays online.
+//! group (a Raft group), and moves groups between replicas while the cluster stays online.
 //!
 //! Group 0, the cluster configuration group, runs on every replica and cannot be moved.
 
@@ -20,10 +20,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Options of `tenfour admin move-group`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct MoveGroupArguments {
-    /// Group number, 1 or higher. If omitted, shows the replicas of all groups.
+    /// Number of the metadata group to move, 1 or higher. If omitted, shows the replicas of all
+    /// groups.
     #[arg(requires_all = ["from", "to"])]
     group: Option<u16>,
-    /// Id of the replica to move the group from; it does not have to be running.
+    /// Id of the replica to move the group from. That replica does not have to be running.
     #[arg(long, value_name = "REPLICA", requires = "group")]
     from: Option<u64>,
     /// Id of the replica to move the group to.
@@ -36,7 +37,7 @@ pub struct MoveGroupArguments {
     #[arg(long, conflicts_with = "group")]
     cancel: bool,
     /// Enable or disable automatic balancing, which moves groups to the replicas that host the
-    /// fewest.
+    /// fewest groups.
     #[arg(long, value_name = "on|off", value_parser = ["on", "off"], conflicts_with_all = ["group", "cancel"])]
     spread: Option<String>,
 }
@@ -229,8 +230,9 @@ fn check_moved(locations: &Locations, group: MetaGroupId, destination_replica: u
     Ok(())
 }
 
-/// Moves every group off `source_replica`, one at a time, each to the responding replica that hosts
-/// the fewest groups. A group is not moved if all other responding replicas already host it.
+/// Moves the groups off `source_replica`, one at a time. Each group goes to the responding replica
+/// that hosts the fewest groups. A group is not moved if all other responding replicas already host
+/// it.
 pub(super) async fn move_all_groups_off(
     session: &Session,
     metadata: &Metadata,

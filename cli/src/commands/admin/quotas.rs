@@ -21,8 +21,9 @@ use tokio::time::{Instant, sleep};
 /// Maximum number of attempts to update a user's quota. An attempt fails if users or policies
 /// change at the same time.
 const ATTEMPTS_MAX: usize = 10;
-/// Maximum time to wait for the metadata groups to finish their initial usage count. This is enough
-/// for a new, empty cluster, but not for a large one that has just been upgraded.
+/// Maximum time to wait for the metadata groups to count the existing objects and bytes for the
+/// first time. This is enough for a new, empty cluster, but not for a large one that has just been
+/// upgraded.
 const USAGE_COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -134,8 +135,8 @@ async fn change_quota(
     }
 }
 
-/// Changes a bucket's quota. The quota is divided among the metadata groups, and is enforced once
-/// each group has received its share.
+/// Changes a bucket's quota. Each metadata group holds part of the bucket's objects, and enforces a
+/// share of the quota. The quota is in effect once every group has received its share.
 async fn change_bucket_quota(
     metadata: &Metadata,
     name: &BucketName,

@@ -9,7 +9,8 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_report::rebalancing::RemainingMoves;
 use tenfour_report::units::ByteSize;
 
-/// Applies the given rate limits, if any, and prints the limits now in effect.
+/// Applies the given rate limits, if any, and prints the limits now in effect. `max_slots` limits
+/// how many slots move at once; a slot is one shard position of a placement group.
 pub(super) async fn set_and_show_rate(
     session: &Session,
     max_slots: Option<u32>,

@@ -1,8 +1,9 @@
-//! `tenfour admin replica`: adds, replaces and removes metadata replicas.
+//! `tenfour admin replica`: adds, replaces and removes metadata replicas (the server processes that
+//! host the metadata Raft groups).
 //!
 //! A new replica catches up as a learner before it votes. In a replacement, a single membership
-//! change promotes the new replica and removes the old one, so fault tolerance is always that of
-//! either the old or the new membership. Every command can be rerun after an interruption.
+//! change promotes the new replica and removes the old one. Fault tolerance is therefore always
+//! that of either the old or the new membership. Every command can be rerun after an interruption.
 
 use super::move_group;
 use crate::commands::session::{Session, outln};
@@ -20,8 +21,9 @@ pub enum ReplicaCommand {
     Add {
         /// Address or host name that the new replica listens on.
         address: HostPort,
-        /// Add a replica that does not vote in group 0, and hosts only the metadata groups that are
-        /// moved to it. Such replicas add capacity, but not fault tolerance.
+        /// Add a replica that does not vote in group 0 (the cluster configuration group), and hosts
+        /// only the metadata groups that are moved to it. Such replicas add capacity, but not fault
+        /// tolerance.
         #[arg(long)]
         learner: bool,
     },
@@ -91,17 +93,17 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 .replica_id_at(address.clone())
                 .await
                 .with_context(|| no_replica_message(&address))?;
-            // `old_replica` need not be a voter: after a restore, a replica is a learner until it
-            // has rejoined. Skip the check if `new_replica` is already a voter: this may be a rerun
-            // after an interruption, so `old_replica` may already have left.
+            // Accept a learner as the old replica: after a restore, a replica is a learner until it
+            // has rejoined. If the new replica is already a voter, this may be a rerun after an
+            // interruption. The old replica may then have left already, so skip the check.
             if !is_member(&status, old_replica) && !voters.contains(&new_replica) {
                 bail!("{}", unknown_replica_message(old_replica, &voters));
             }
             let remaining_voters = voters.iter().copied().filter(|voter| *voter != old_replica);
             let new_voters: BTreeSet<u64> = remaining_voters.chain([new_replica]).collect();
-            // Reject a replacement by an existing voter if it would lower fault tolerance.
-            // Comparing voter counts would also reject the rerun of an interrupted replacement,
-            // which leaves both replicas voting.
+            // Reject a replacement by an existing voter if it would lower fault tolerance. Compare
+            // tolerances instead of voter counts: an interrupted replacement leaves both replicas
+            // voting, so its rerun lowers the count but must be allowed.
             if new_replica == old_replica
                 || tolerated_failures_for_voter_count(new_voters.len())
                     < tolerated_failures_for_voter_count(voters.len())
@@ -236,9 +238,9 @@ fn is_member(status: &MetadataStatus, replica: u64) -> bool {
         .any(|group| group.voters.contains(&replica) || group.learners.contains(&replica))
 }
 
-/// At cluster feature level 1, fails if a replica other than `replica` is a learner. At that level,
-/// changing the voters removes all other learners, which could include a replica that is rejoining
-/// after losing its data.
+/// Fails if the cluster is at feature level 1 and a replica other than `replica` is a learner. At
+/// that level, changing the voters removes all other learners. One of them could be a replica that
+/// is rejoining after losing its data.
 fn check_no_other_learner(
     metadata: &Metadata,
     status: &MetadataStatus,

@@ -38,8 +38,8 @@ pub enum ReplicationCommand {
     /// Check every object version that matches the bucket's replication rules, and send those that
     /// the destination lacks.
     ///
-    /// Includes versions that were stored before the rules were created. Use it after the
-    /// destination has lost data.
+    /// This includes versions that were stored before the rules were created. Use this command
+    /// after the destination has lost data.
     Resync {
         /// Source bucket.
         #[arg(value_parser = BucketName::new)]
@@ -100,7 +100,7 @@ async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
     let buckets = replication::fetch(metadata).await?;
     let (config, mut results) = (metadata.config(), Vec::new());
     for (name, state) in buckets {
-        // The configuration may have been deleted since the queues were read.
+        // The bucket's replication configuration may have been deleted since the queues were read.
         let Ok((_, replication)) = find_replication_config(&config, &BucketName::new(&name)?)
         else {
             continue;

@@ -19,7 +19,8 @@ use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Stop waiting for repair if the number of bad shards has not decreased for this long.
+/// Stop waiting for repairs if the number of bad (damaged, unreadable or missing) shards has not
+/// decreased for this long.
 const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a scrub on all nodes. If `should_wait` is set, waits for the scrub and the resulting

@@ -1,4 +1,5 @@
-//! `tenfour admin split-group`: splits a metadata group in two, online.
+//! `tenfour admin split-group`: splits a metadata group (a Raft group that holds part of the object
+//! metadata) in two, while the cluster stays online.
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, noteln, outln};
@@ -17,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Options of `tenfour admin split-group`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct SplitGroupArguments {
-    /// Group number, 1 or higher. If omitted, lists the groups.
+    /// Number of the metadata group to split, 1 or higher. If omitted, lists the groups.
     group: Option<u16>,
     /// Start the split. Without this flag, only describes what would happen.
     #[arg(long, requires = "group")]

@@ -1,6 +1,6 @@
 //! `tenfour admin stripes`: shows how many data shards new stripes have, or sets how many node
-//! losses they must survive. A cluster with few nodes achieves this by using fewer data shards per
-//! stripe.
+//! losses they must survive. A cluster with few nodes reaches that tolerance by using fewer data
+//! shards per stripe.
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, outln};
@@ -14,8 +14,8 @@ use tenfour_report::shapes::Shapes;
 #[derive(clap::Args, Clone, Debug)]
 pub struct StripesArguments {
     /// Number of node losses that new stripes must survive: 1 (the default) or 2. Small clusters
-    /// use fewer data shards per stripe to achieve this. 2 takes more space in clusters of three to
-    /// six nodes, and makes no difference in others.
+    /// use fewer data shards per stripe to achieve this. A value of 2 takes more space in clusters
+    /// of three to six nodes, and makes no difference in other clusters.
     #[arg(id = "survive", long = "survive", value_name = "NODES", value_parser = clap::value_parser!(u8).range(1..=i64::from(NODE_LOSSES_MAX)))]
     node_losses: Option<u8>,
 }

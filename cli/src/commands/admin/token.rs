@@ -12,7 +12,6 @@ use tenfour_ops::dates::iso_date;
 use tenfour_report::units::{Period, format_age_since, format_elapsed, now_ms};
 
 const DEFAULT_LIFETIME: Period = Period(Duration::from_hours(1));
-/// Length of a token id in hexadecimal digits.
 const ID_DIGITS: usize = 16;
 
 /// Subcommands of `tenfour admin token`.
@@ -44,8 +43,8 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
         TokenCommand::Create {
             lifetime, roles, ..
         } => {
-            // A token gives access to the cluster key, which bypasses every policy. No policy may
-            // therefore grant the right to create a token.
+            // A token gives access to the cluster key, and whoever holds that key can bypass every
+            // policy. A policy must therefore never be able to grant the right to create a token.
             if !session.caller().is_root {
                 bail!("only root may create a join token; use root's own access key");
             }

@@ -26,7 +26,8 @@ use tenfour_types::{MetaGroupId, ObjectKey};
 /// Maximum number of concurrent queries to each metadata group when fetching the access keys'
 /// last-used times.
 const QUERY_CONCURRENCY: usize = 32;
-/// Maximum number of attempts when a change conflicts with concurrent identity changes.
+/// Maximum number of attempts to commit a change. An attempt fails if users, groups, roles or
+/// policies change concurrently.
 const ATTEMPTS_MAX: usize = 10;
 
 /// A secret key for a user.
@@ -78,8 +79,8 @@ pub enum UserCommand {
     },
     /// Enable an access key of a disabled user.
     Enable {
-        /// The access key to enable, or the name of a user with only one. The user's other keys stay
-        /// disabled.
+        /// The access key to enable, or the name of a user who has only one key. The user's other
+        /// keys stay disabled.
         user: String,
     },
     /// Remove a user. Its buckets are transferred to the root user.
@@ -143,9 +144,9 @@ async fn add(
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
-        // If a user with this name already exists, store its IAM document first, so that policies
-        // that mention the name keep referring to that user and not to the new one. Otherwise store
-        // a document with the new user's creation time.
+        // If a user with this name already exists, store that user's IAM document now. Policies
+        // that mention the name then keep referring to that user, and not to the new one. Otherwise
+        // store a document with the new user's creation time.
         let directory = iam_directory(config);
         let document_changes = directory.persist_user(&user.display_name).or_else(|_| {
             let credential = Credential {
@@ -203,10 +204,11 @@ fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result
     Ok(())
 }
 
-/// Builds a change from the current configuration and commits it. If the cluster's feature level
-/// supports IAM, the commit is rejected when another identity change came first, and the change is
-/// then rebuilt and retried. At lower levels, each access key is stored or removed with a separate,
-/// unconditional command.
+/// Builds a change from the current configuration and commits it.
+///
+/// If the cluster's feature level supports IAM, the commit is rejected when another identity change
+/// came first. The change is then rebuilt and retried. At lower feature levels, each access key is
+/// stored or removed with a separate, unconditional command.
 async fn commit_identity_change(
     metadata: &Metadata,
     build_change: impl Fn(&Config) -> Result<IdentityChange>,
@@ -394,8 +396,8 @@ async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
         let key_holder_name = directory
             .user_for_key(access_key)
             .map(|user| user.entity.name.as_str());
-        // Looking up a user by name ignores case, so it may find another user than the one who
-        // holds the key. In that case, remove only the access key.
+        // Lookup by name ignores case, so it may find a different user than the key's holder. In
+        // that case, remove only the access key.
         let name_resolves_to_key_holder = |name: &&str| {
             directory
                 .user(name)
@@ -452,7 +454,8 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Sess
     )
 }
 
-/// Updates the root credentials file of a `tenfour up` cluster, if it holds this user's keys.
+/// If `tenfour up` runs the cluster and its root credentials file holds this user's access key,
+/// writes the new secret key to that file.
 fn save_root_credentials(session: &Session, user: &User) -> Result<()> {
     let Some(file) = session
         .local_cluster_dir()

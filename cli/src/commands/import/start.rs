@@ -1,4 +1,5 @@
-//! `tenfour import start`: creates the bucket, copies its settings, and links it to its source.
+//! `tenfour import start`: creates the bucket, copies the source bucket's settings to it, and
+//! starts importing the objects.
 
 use crate::commands::admin::{MasterKeyArguments, create_bucket};
 use crate::commands::session::{Session, outln};
@@ -27,9 +28,9 @@ const DEFAULT_CONCURRENCY: u16 = 32;
 /// Options of `tenfour import start`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StartArguments {
-    /// The source: REMOTE/BUCKET, or the URL of a bucket on a configured remote. If BUCKET is
-    /// omitted, the name given by --bucket is used. Add the remote first, with `tenfour remote
-    /// add`.
+    /// The source: REMOTE/BUCKET, or the URL of a bucket on a remote. A remote is another object
+    /// store; add it first with `tenfour remote add`. If BUCKET is omitted, the name given by
+    /// --bucket is used.
     #[arg(long, value_name = "URL")]
     from: String,
     /// The bucket in this cluster. It is created if it does not exist.
@@ -93,8 +94,8 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
     };
     let cancelled_settings =
         existing_bucket.and_then(|bucket| ImportSettings::for_cancelled_import(&config, bucket.id));
-    // A cancelled import leaves its progress record behind, and only a higher pass number can
-    // replace that record.
+    // Each pass (one scan of the source) has a number. A cancelled import leaves its progress
+    // record behind, and only a pass with a higher number can replace that record.
     let min_pass_number = cancelled_settings
         .as_ref()
         .map_or(0, |settings| settings.pass + 1);
@@ -227,8 +228,8 @@ fn resolve_source(
     Ok((remote, bucket.to_owned()))
 }
 
-/// Checks that the source bucket can be listed, and is not the destination bucket `destination` itself.
-/// Returns whether the source is versioned.
+/// Checks that the source bucket can be listed, and that it is not `destination` itself. Returns
+/// whether the source is versioned.
 async fn probe_source(source: S3Bucket<'_>, destination: Option<&Bucket>) -> Result<bool> {
     if let Some(destination) = destination {
         let request = source.client.request(Method::GET, source.name, "");

@@ -23,10 +23,10 @@ pub struct JoinOptions {
     pub address: String,
     /// The machine's failure domain.
     pub rack: Option<String>,
-    /// Processes to run. If empty, defaults to the host's roles in `cluster.toml`, or to a node if
-    /// the host is not listed.
+    /// Processes to run. If empty, the host runs the roles that `cluster.toml` lists for it. A host
+    /// that is not listed runs only a node.
     pub roles: Vec<String>,
-    /// Disk directories. If empty, the cluster's default for nodes applies.
+    /// Disk directories. If empty, the host uses the default disks for nodes in `cluster.toml`.
     pub disks: Vec<String>,
     /// Capacity to use on each disk.
     pub capacity: Option<ByteSize>,
@@ -51,7 +51,7 @@ pub struct HostAssignment {
     pub id: u32,
     /// The text of `cluster.toml`, including this host.
     pub text: String,
-    /// The section added for this host; `None` if the file already listed it.
+    /// The `[[host]]` section added for this host; `None` if the file already listed the host.
     pub section: Option<String>,
 }
 
@@ -59,8 +59,8 @@ pub struct HostAssignment {
 struct ReplacedHost {
     host_id: Option<u32>,
     replica: Option<u64>,
-    /// Whether the replica's id differs from the id in `cluster.toml`, because the replica
-    /// previously lost its data and rejoined under a new id.
+    /// Whether the replica's id differs from the id in `cluster.toml`. That happens when the
+    /// replica once lost its data and rejoined under a new id.
     is_renumbered: bool,
 }
 
@@ -87,9 +87,9 @@ impl UsedIds {
     }
 }
 
-/// Assigns the host entry. `base_config` is the text of `cluster.toml` on a replica's host.
-/// `config`, from the metadata service, lists the hosts that have joined since that file was
-/// written.
+/// Assigns the joining machine its host entry. `base_config` is the text of `cluster.toml` on a
+/// metadata replica's host. `config` comes from the metadata service, and lists the hosts that have
+/// joined since that file was written.
 pub fn assign_host(
     base_config: &str,
     config: &Config,

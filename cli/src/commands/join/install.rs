@@ -14,8 +14,9 @@ use tenfour_daemon::mounts::{is_mount_point, require_mounted};
 use tenfour_daemon::process::check_capacity;
 use tenfour_types::HostPort;
 
-/// Returns the text of the bundle's `cluster.toml`. Paths under the configuration directory of the
-/// host that sent the bundle are rewritten to be under `config_dir`.
+/// Returns the text of the `cluster.toml` in the join bundle (the configuration and keys that a
+/// metadata replica sent). Paths under the sender's configuration directory are rewritten to be
+/// under `config_dir`.
 pub fn relocate_config(bundle: &JoinBundle, config_dir: &Path) -> String {
     let (source_dir, destination_dir) = (bundle.config_dir.display(), config_dir.display());
     let mut text = bundle.file.clone();

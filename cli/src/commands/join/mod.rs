@@ -1,8 +1,8 @@
 //! `tenfour join`: adds this machine to a running cluster.
 //!
-//! The machine uses a join token to open an encrypted connection to a metadata replica, which
-//! returns the cluster's configuration and keys. Using those keys, the command registers an unused
-//! host id, writes the local files, and prints the remaining steps.
+//! The machine uses a join token to open an encrypted connection to a metadata replica. The replica
+//! returns the join bundle: the cluster's configuration and keys. Using those keys, the command
+//! registers an unused host id. It then writes the local files, and prints the remaining steps.
 
 mod assignment;
 mod install;
@@ -47,8 +47,9 @@ pub struct JoinArguments {
         hide_env_values = true
     )]
     token: JoinToken,
-    /// Processes to run on this machine [default: those in cluster.toml if it lists this host,
-    /// otherwise a node; with --replace, a metadata replica].
+    /// Processes to run on this machine. By default, these are the ones that cluster.toml lists for
+    /// this host, or a node if the host is not listed. With --replace, the default is a metadata
+    /// replica.
     #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES)]
     roles: Vec<String>,
     /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the default for nodes in
@@ -69,7 +70,7 @@ pub struct JoinArguments {
     /// Name of this host, if it differs from what `hostname` prints.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// Address or name at which other hosts reach this one [default: the local address of its
+    /// Address or name at which other hosts reach this machine [default: the local address of the
     /// connection to the replica].
     #[arg(long = "address", value_name = "ADDRESS")]
     own_address: Option<String>,
@@ -420,8 +421,8 @@ async fn register_host(
     }
 }
 
-/// Checks that the host's process configurations are valid and its disks are mounted, and creates
-/// missing disk directories.
+/// Checks that the host's process configurations are valid and that its disks are mounted. Then
+/// creates the missing disk directories.
 fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
     let shared_config = SharedConfig::from_table(assignment.text.parse()?)?;
     let this_host = shared_config

@@ -1,7 +1,7 @@
 //! Converts between a command's arguments and the JSON object that the admin API takes.
 //!
-//! The gateway turns the object back into a command line, so the same clap definitions validate
-//! local and remote commands.
+//! The CLI sends that object to a gateway. The gateway turns it back into a command line, so the
+//! same clap definitions validate local and remote commands.
 
 use super::definition::Operation;
 use anyhow::{Result, bail};
@@ -14,7 +14,8 @@ use std::path::PathBuf;
 /// Arguments that the CLI handles locally and does not send to the gateway.
 const CLI_ONLY_ARGUMENTS: [&str; 2] = ["once", "watch"];
 
-/// Returns the clap definition of all operations, the commands that the admin API can run.
+/// Returns the clap definition of all operations. An operation is a command that acts on a running
+/// cluster.
 pub(super) fn operation_definitions() -> Command {
     ignore_environment(Operation::augment_subcommands(Command::new("tenfour")))
 }
@@ -62,8 +63,8 @@ pub(super) fn is_list(argument: &Arg) -> bool {
     matches!(argument.get_action(), ArgAction::Append)
 }
 
-/// Returns the name of the command that `matches` selects, such as `admin/node/drain`, and the
-/// arguments that were given.
+/// Returns the path of the command that `matches` selects, such as `admin/node/drain`, and a JSON
+/// object with the arguments that were given.
 pub(super) fn to_json(mut matches: &ArgMatches) -> Result<(String, Map<String, Value>)> {
     let definitions = operation_definitions();
     let (mut command, mut command_path) = (&definitions, Vec::new());

@@ -91,7 +91,7 @@ impl AwsSettings {
 }
 
 /// Parses the options of `profile` from the text of an AWS config or credentials file. Skips
-/// options that are nested below a service, such as `s3 =`.
+/// service-specific options, which are indented below a line such as `s3 =`.
 fn parse_profile_options(text: &str, profile: &str) -> BTreeMap<String, String> {
     let (mut options, mut is_in_profile, mut is_in_service_subsection) =
         (BTreeMap::new(), false, false);

@@ -20,9 +20,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(clap::Args, Clone, Debug)]
 #[command(next_help_heading = "Cluster and output")]
 pub struct ConnectionArguments {
-    /// Run the command through the gateway at this URL, such as https://s3.example.com.
-    /// Authenticates with AWS credentials from the environment or a profile, instead of the cluster
-    /// key [default: AWS_ENDPOINT_URL, if no cluster is configured on this machine].
+    /// Run the command through the gateway at this URL, such as https://s3.example.com. The command
+    /// then authenticates with AWS credentials from the environment or a profile, instead of the
+    /// cluster key [default: AWS_ENDPOINT_URL, if no cluster is configured on this machine].
     #[arg(
         long,
         visible_alias = "endpoint-url",
@@ -100,8 +100,10 @@ impl Operation {
         matches!(self, Self::Status { arguments, .. } if arguments.required_tolerance().is_some())
     }
 
-    /// Whether the operation cannot run through a gateway. `admin restore-metadata` runs when no
-    /// gateway works. `import iam` reads a local file, and can grant any access to buckets.
+    /// Whether the operation needs the cluster key, and so cannot run through a gateway. There are
+    /// two such operations:
+    /// - `admin restore-metadata` is used when no gateway works;
+    /// - `import iam` reads a local file, and can grant any access to buckets.
     pub(super) fn needs_cluster_key(&self) -> bool {
         match self {
             Self::Admin { command, .. } => matches!(**command, AdminCommand::RestoreMetadata(_)),

@@ -20,7 +20,7 @@ const UPDATE_CLUSTER_ACTION: &str = "tenfour:UpdateCluster";
 const SECRET_FIELDS: [&str; 2] = ["secret_key", "token"];
 
 /// Returns the IAM action that a command requires, or `None` if the admin API does not offer the
-/// command. Some commands only show a setting when called without arguments, and then require only
+/// command. Without arguments, some commands only show a setting. In that form they require only
 /// read access.
 fn required_action(command_path: &str, has_arguments: bool) -> Option<&'static str> {
     let words: Vec<&str> = command_path.split('/').collect();
@@ -121,7 +121,7 @@ impl std::fmt::Debug for GatewayCommands {
     }
 }
 
-/// Returns the admin API's implementation of the commands, which runs them inside the gateway that
+/// Returns the admin API's implementation of the commands. It runs them inside the gateway that
 /// `host` describes.
 pub fn hosted_commands(host: GatewayCommandContext) -> Arc<dyn Commands> {
     Arc::new(GatewayCommands(Arc::new(host)))

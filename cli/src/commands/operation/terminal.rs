@@ -1,4 +1,5 @@
-//! Shows a command's events on standard output and standard error.
+//! Shows a command's events (output, progress, notices and the JSON result) on standard output and
+//! standard error.
 
 use indicatif::ProgressBar;
 use std::io::{IsTerminal, stdout};

@@ -52,9 +52,9 @@ impl UsedIds {
             .then(|| self.nodes.last().map_or(1, |max_id| max_id + 1))
     }
 
-    /// Returns an unused disk id: one more than the highest used id below `FIRST_DIR_DERIVED_ID`
-    /// or, if that range is exhausted, below `FIRST_AUTO_ASSIGNED_ID`. Returns `None` if both are
-    /// exhausted, or if the removed ids are unknown.
+    /// Returns an unused disk id: one more than the highest used id below `FIRST_DIR_DERIVED_ID`.
+    /// If that range is exhausted, uses the highest id below `FIRST_AUTO_ASSIGNED_ID` instead.
+    /// Returns `None` if both ranges are exhausted, or if the removed ids are unknown.
     fn next_disk_id(&self) -> Option<u32> {
         let id_after_highest_used_below = |limit| {
             self.disks

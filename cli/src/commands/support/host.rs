@@ -107,8 +107,8 @@ fn process_role(process_dir: &Path) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Parses a `stat` file into the thread name and the sum of user and system ticks. The name is in
-/// parentheses, and may itself contain parentheses.
+/// Parses a `/proc` `stat` file into the thread name and the sum of user and system ticks. The name
+/// is in parentheses, and may itself contain parentheses.
 fn parse_stat(text: &str) -> Option<(String, u64)> {
     let (pid_and_name, other_fields) = text.rsplit_once(") ")?;
     let (_, name) = pid_and_name.split_once('(')?;

@@ -34,7 +34,7 @@ const LOGS_MAX: usize = 200;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The systemd units whose journals are included.
 const UNIT_PATTERN: &str = "tenfour*";
-/// Name of the archive's first member, which lists the other members.
+/// Name of the archive's first file, which lists the other files.
 const CONTENTS_FILE: &str = "CONTENTS.txt";
 
 /// Options of `tenfour support`.
@@ -130,8 +130,8 @@ pub async fn run(
     let path =
         output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
     let cluster = cluster.resolve()?;
-    // Fail only if there is no cluster at all. Any other failure to collect data just omits a part
-    // of the bundle.
+    // Fail only if there is no cluster at all. After any other failure to collect data, the bundle
+    // is still written, without that part.
     if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
         bail!(
             "no cluster found in {}: pass its directory with --data, or a configuration file with \

@@ -1,4 +1,4 @@
-//! `tenfour top`: shows live activity: requests by operation, and the slowest requests, disks and
+//! `tenfour top` shows live activity: requests by operation, and the slowest requests, disks and
 //! metadata replicas.
 //!
 //! Node and replica metrics are available from any machine. Request metrics cover only this
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 /// Minimum sampling interval. Nodes report their disk metrics only twice a second.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Maximum sampling interval. A gateway runs only a limited number of admin commands concurrently,
-/// and `top` occupies one of those places for the whole interval.
+/// and `top` counts toward that limit for the whole interval.
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Options of `tenfour top`.

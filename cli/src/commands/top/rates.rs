@@ -55,8 +55,8 @@ pub(super) struct OperationRate {
     pub(super) sent_bytes_per_second: f64,
 }
 
-/// Rates and mean latencies of one disk. Each latency is the mean over the interval or, if the
-/// interval had no operation of that kind, over the time since the node started.
+/// Rates and mean latencies of one disk. Each latency is the mean over the interval. If the
+/// interval had no operation of that kind, it is the mean since the node started.
 #[derive(Debug, Serialize)]
 pub(super) struct DiskRate {
     pub(super) node: u32,
@@ -80,7 +80,7 @@ pub(super) struct ReplicaRate {
     pub(super) replica: u64,
     pub(super) flushes_per_second: f64,
     pub(super) flush_seconds: Option<f64>,
-    /// Mean commit latency in the groups that the replica leads.
+    /// Mean commit latency in the metadata Raft groups that the replica leads.
     pub(super) commit_seconds: Option<f64>,
     /// Whether the replica is much slower than the median.
     pub(super) is_slow: bool,
@@ -264,8 +264,7 @@ fn replica_rates(
     rates
 }
 
-/// Returns the latency above which a disk or replica counts as slow. `latencies` must be sorted in
-/// descending order.
+/// Returns the latency above which a disk or replica counts as slow.
 fn slow_threshold(latencies: &[f64]) -> f64 {
     let median = latencies.get(latencies.len() / 2).copied().unwrap_or(0.0);
     if latencies.len() < 2 {

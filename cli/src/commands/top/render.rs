@@ -1,4 +1,5 @@
-//! Terminal output of `tenfour top`. Control characters in client-supplied text are replaced.
+//! Terminal output of `tenfour top`. Control characters in client-supplied text are replaced, so
+//! that clients cannot inject terminal escape sequences.
 
 use super::rates::{DiskRate, OperationRate, Rates, ReplicaRate};
 use crate::commands::session::{Session, outln};
@@ -80,7 +81,6 @@ pub(super) fn print(session: &Session, rates: &Rates) {
     );
 }
 
-/// Returns a one-line summary of the slow disks.
 fn slow_disk_summary(disks: &[DiskRate]) -> String {
     let slow_disks: Vec<_> = disks.iter().filter(|disk| disk.is_slow).collect();
     match slow_disks.as_slice() {

@@ -1,5 +1,5 @@
 //! Tests that `status`, `status --json`, `status --check-disks` and the metrics agree on the health
-//! of a host with five disks, before and after a disk is lost.
+//! of a cluster that has one node with five disks. Checks them before and after the loss of a disk.
 
 use super::{disk_section, is_fully_redundant, wait_for_status};
 use crate::common::{

@@ -55,8 +55,8 @@ fn wait_until_ready(role: &str, host: u32) {
 }
 
 impl ThreeHostCluster {
-    /// Returns a host's configuration directory. Hosts 1 to 3 share the original one. Each host
-    /// that joined later has its own directory.
+    /// Returns a host's configuration directory. Hosts 1 to 3 share the test directory. Each host
+    /// that joined later has its own subdirectory.
     fn config_dir(&self, host: u32) -> PathBuf {
         if host <= 3 {
             self.test_dir.path().to_owned()
@@ -159,8 +159,8 @@ fn restore_discovers_hosts_missing_from_config_file() {
             output_text(&join_output)
         );
     }
-    // The three nodes in the original configuration file hold at most nine shards of a stripe, and
-    // reading it takes ten. A restore therefore also needs the nodes that joined later.
+    // Reading a stripe takes ten shards, but the three nodes in the original configuration file
+    // hold at most nine. A restore therefore also needs the nodes that joined later.
     let nodes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4, 5]);
     let first_disk_dir = root_dir.join("1/disk-1");
     wait_until(
@@ -177,8 +177,8 @@ fn restore_discovers_hosts_missing_from_config_file() {
         "{}",
         output_text(&join_output)
     );
-    // Because `replace_lost` is set, the replica on host 6 starts under the next free replica id,
-    // 7, which appears in no configuration file.
+    // Because `replace_lost` is set, the replica on host 6 takes the next free replica id, which is
+    // 7. That id appears in no configuration file.
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
     let (gateway, client) = hosts.start_gateway_with_bucket();
     block_on(retry_until_success(async || {

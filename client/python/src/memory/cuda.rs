@@ -2,8 +2,9 @@
 //! preferred, because it specifies when the array's data is ready. The fallback is
 //! `__cuda_array_interface__`.
 //!
-//! The DLPack structures mirror `dlpack.h` 1.0. This module holds and reads a DLPack capsule, but
-//! never marks it as consumed. The capsule's own destructor therefore releases the array.
+//! The DLPack structures mirror `dlpack.h` 1.0. DLPack passes an array in a Python capsule
+//! (`PyCapsule`). This module holds and reads that capsule, but never marks it as consumed. The
+//! capsule's own destructor therefore releases the array.
 
 use super::OwnerRef;
 use pyo3::exceptions::{PyBufferError, PyTypeError};
@@ -59,7 +60,8 @@ pub struct CudaArray {
 }
 
 // SAFETY: the memory is valid while the array lives, and `_owner` is the array or a capsule that
-// holds it. The producer stream is the one that the array reports.
+// holds it. `producer_stream` is the CUDA stream that writes the array's data, as reported by the
+// array.
 unsafe impl CudaMemory for CudaArray {
     fn address(&self) -> u64 {
         self.address

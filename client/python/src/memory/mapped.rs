@@ -1,4 +1,5 @@
-//! Exposes a range of a mapped object to Python, through the buffer protocol.
+//! Exposes a range of an S3 object that is memory-mapped into this process to Python, through the
+//! buffer protocol.
 
 use pyo3::ffi;
 use pyo3::prelude::{Bound, PyErr, PyResult, pyclass, pymethods};

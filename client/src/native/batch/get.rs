@@ -1,4 +1,5 @@
-//! Reads a batch: with one request where possible, and otherwise with one request per item.
+//! Batch reads (`get_many`). The items are read with one `GetMany` request where possible, and
+//! otherwise with one GET each.
 
 use super::{
     GetItem, GotItem, GotMany, INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX, OutageLatch, check_item_count,
@@ -23,7 +24,8 @@ use tenfour_types::native::{Operation, Refusal, Response, Retry, ToGateway};
 /// yet.
 const GUESSED_ITEM_BYTES: usize = 512 << 10;
 /// Maximum number of HEAD requests that look up the size of an item that does not fit in its
-/// buffer. More than one is needed if the object keeps being replaced.
+/// buffer. One may not be enough, because the object can be replaced between the HEAD and the next
+/// GET.
 const SIZE_LOOKUPS_MAX: usize = 3;
 
 /// The state of one `get_many` call.
@@ -31,13 +33,13 @@ struct BatchReader<'a> {
     client: &'a Client,
     bucket: &'a str,
     items: &'a [GetItem],
-    /// The caller's destination buffer. `None` while it is granted to the gateway, or if it could
-    /// not be reclaimed after the connection broke.
+    /// The caller's destination buffer. `None` while the gateway has RDMA write access to it (a
+    /// grant), or if it could not be reclaimed after the connection broke.
     buffer: Option<Buffer>,
     /// Number of bytes of item data at the start of `buffer`. The next item is placed at this
     /// offset.
     filled_bytes: usize,
-    /// Indexes of the items that must be read with one request each.
+    /// Indexes into `items` of the items that must be read with one GET each.
     individual_indexes: Vec<usize>,
     /// The results so far. An item without a final result holds the error of its last attempt.
     output: GotMany,
@@ -86,8 +88,8 @@ impl Client {
     }
 
     /// Reads one item into a new buffer of `buffer_bytes`. If the item does not fit, looks up its
-    /// length and retries with a larger buffer. If that length exceeds `max_bytes`, returns it as
-    /// the inner `Err`.
+    /// length and retries with a larger buffer. Returns `Ok(Err(length))` if the length exceeds
+    /// `max_bytes`.
     async fn get_single_item(
         &self,
         bucket: &str,
@@ -161,9 +163,9 @@ impl BatchReader<'_> {
         Ok(())
     }
 
-    /// Sends one batch request for the items in `pending_indexes`, and keeps in that list only the
-    /// items that failed with a retryable error. Returns one of those failures, or `None` if there
-    /// were none. `Err` means that the whole request failed.
+    /// Sends one batch request for the items in `pending_indexes`. Afterwards, that list holds only
+    /// the items that failed with a retryable error. Returns one of those failures, or `None` if
+    /// there were none. `Err` means that the whole request failed.
     async fn attempt_batch(
         &mut self,
         pending_indexes: &mut Vec<usize>,
@@ -210,9 +212,9 @@ impl BatchReader<'_> {
         self.client
             .record_transfer(is_caller_memory, &self.output.served, bytes);
         for (index, bytes) in oversized_items {
-            // The gateway had no space for the item, but it may still fit: the buffer may be larger
-            // than `GRANT_BYTES_MAX`, or other items may have failed verification and left their
-            // space unused.
+            // The gateway had no space for the item, but a separate GET may still fit. One request
+            // can use at most `GRANT_BYTES_MAX` of the buffer, and items that failed verification
+            // leave their space unused.
             if bytes <= self.free_bytes() as u64 {
                 self.individual_indexes.push(index);
             } else {
@@ -304,9 +306,9 @@ impl BatchReader<'_> {
         }
     }
 
-    /// Verifies the data that the gateway wrote at `offset` for an item, and records the item. If
-    /// earlier items failed and left a gap, moves the data down to close it, so that their retries
-    /// have contiguous free space.
+    /// Verifies the data that the gateway wrote at `offset` for an item, and returns the item's
+    /// result. If earlier items failed and left a gap, moves the data down to close the gap. This
+    /// keeps the free space contiguous for retries.
     async fn verify_and_compact(
         &mut self,
         link: &Link,
@@ -352,8 +354,8 @@ impl BatchReader<'_> {
         }));
     }
 
-    /// Reads the remaining items with one request each, and copies them into the buffer. Items
-    /// larger than `GUESSED_ITEM_BYTES` are read one at a time, which bounds the memory for
+    /// Reads the items in `individual_indexes` with one GET each, and copies them into the buffer.
+    /// Items larger than `GUESSED_ITEM_BYTES` are read one at a time, which bounds the memory for
     /// temporary buffers.
     async fn read_individually(&mut self) -> Result<(), Error> {
         let (client, bucket, items) = (self.client, self.bucket, self.items);

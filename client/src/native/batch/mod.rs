@@ -1,8 +1,8 @@
 //! Batches: many objects of one bucket in one call, with a result for each.
 //!
 //! A batch is not a transaction or a snapshot. Each key is authorized and audited separately, is
-//! linearizable on its own, and is retried like a single-object call. Over HTTP, and with gateways
-//! that predate batches, the same calls send one request per key.
+//! linearizable on its own, and is retried like a single-object call. Over HTTP, or if the gateway
+//! is too old to support batches, the client sends one request per key.
 
 mod get;
 mod put;
@@ -138,9 +138,9 @@ impl Client {
     }
 }
 
-/// Remembers the error of the first item that ran out of retries without reaching a gateway. Items
-/// of the batch that have not started then fail immediately with that error, instead of each
-/// waiting for its own retry timeout.
+/// Fails the rest of a batch quickly when no gateway is reachable. The latch trips when an item
+/// runs out of retries with a connection error. Items that have not started then fail immediately
+/// with that error, instead of each waiting for its own retry timeout.
 #[derive(Default)]
 struct OutageLatch(OnceLock<Error>);
 

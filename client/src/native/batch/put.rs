@@ -19,13 +19,13 @@ use tenfour_types::native::batch::{
 };
 use tenfour_types::native::{Operation, Response, ToGateway, TransferMode};
 
-/// Maximum size of an object that is sent in a batch. Larger objects get stripes of their own, so
-/// batching them gains nothing.
+/// Maximum size of an object that is sent in a batch. Batching lets small objects share an
+/// erasure-coded stripe. A larger object gets its own stripes, so it gains nothing.
 const BATCHED_OBJECT_BYTES_MAX: usize = 256 << 10;
-/// Maximum total encoded size of one request's item descriptors, without the bodies. It is about
-/// half the capacity of `ITEM_MESSAGES_MAX` messages, because `split_into_messages` may leave
-/// messages half empty: it guarantees only that two consecutive messages together hold more than
-/// one message's capacity.
+/// Maximum total encoded size of the item descriptors (`WriteItem`: key, headers and digest) in one
+/// request. They must fit in `ITEM_MESSAGES_MAX` messages. `split_into_messages` fills messages
+/// only to half their capacity on average in the worst case, so the limit is about half of the
+/// total capacity.
 const REQUEST_ITEM_BYTES_MAX: usize = (ITEM_MESSAGES_MAX / 2 - 1) * ITEM_BYTES_PER_MESSAGE_MAX;
 /// Maximum number of `PutMany` requests in flight for one call.
 const PUT_MANY_IN_FLIGHT_MAX: usize = 4;
@@ -166,8 +166,8 @@ impl Client {
         };
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(object_request(bucket, "", operation)).await?;
-        // The gateway stores nothing until it has all item descriptors and all bodies. So a failure
-        // can have changed objects only if no bodies remain to be sent.
+        // The gateway stores nothing until it has all descriptors and all bodies. So if the
+        // connection breaks before the bodies are sent, no object has changed.
         for items in split_into_messages(items) {
             let message = ToGateway::WriteItems { id: call.id, items };
             let send_result = call.send_followup(&message).await;

@@ -1,6 +1,6 @@
 //! The caller's buffer during a direct read, in which storage nodes write straight to the client.
-//! The buffer is divided into chunks, and write access to each is granted to exactly one node or to
-//! the gateway.
+//! The buffer is divided into chunks. Each chunk has one grant, which gives RDMA write access to
+//! exactly one node or to the gateway.
 //!
 //! Invariant: a chunk is verified, granted again or returned to the caller only after its grant has
 //! been revoked.
@@ -41,9 +41,9 @@ impl ChunkedBuffer {
         }
     }
 
-    /// Grants a chunk to the node that it is assigned to. Grants it to the gateway instead if it
-    /// has no node, the node is not connected, or that grant fails. First revokes any earlier grant
-    /// of the chunk.
+    /// Grants a chunk to its assigned node, after revoking any earlier grant of the chunk. Falls
+    /// back to granting it to the gateway if no node is assigned, the node is not connected, or
+    /// granting to the node fails.
     pub(super) async fn grant(
         &mut self,
         chunk: Chunk,

@@ -1,9 +1,10 @@
-//! Receives the data of a read: from the gateway or, in a direct read, straight from the nodes.
+//! Receives the data of a read: from the gateway or, in a direct read, straight from the storage
+//! nodes.
 //!
-//! Every read starts by granting the gateway write access to the whole destination range. If the
-//! gateway chooses a direct read, it does not use that grant. It assigns chunks of the range to
-//! nodes instead, and the client grants each node its chunks (module `chunks`) over a separate
-//! connection to that node (module `node_links`).
+//! Every read starts by granting the gateway RDMA write access to the whole destination range. If
+//! the gateway chooses a direct read, it does not use that grant, and assigns chunks of the range
+//! to nodes instead. The client then grants each node access to its chunks (module `chunks`), over
+//! a separate connection to that node (module `node_links`).
 //!
 //! Invariant: when a read returns, even after a timeout, all its grants are revoked. If the read's
 //! future is dropped, the nodes' grants are revoked immediately, and the gateway's grants are
@@ -32,9 +33,9 @@ pub(super) struct ReadResponse {
     pub(super) verifier: Verifier,
 }
 
-/// The final check of a read's data. After a direct read, holds the number of bytes that were
-/// already verified chunk by chunk. Otherwise holds `None`, and the whole data is checked against
-/// the response's digest.
+/// The final check of a read's data. After a direct read, the chunks are already verified, so it
+/// holds their total length and checks only that. Otherwise it holds `None`, and checks all the
+/// data against the response's digest.
 pub(super) struct Verifier(Option<usize>);
 
 impl Verifier {
@@ -55,8 +56,8 @@ impl Verifier {
     }
 }
 
-/// Sends a read request whose destination is `grant`, which covers `range` of its buffer. Returns
-/// the buffer, and the response.
+/// Sends a read request, and waits for the response. `grant` gives the gateway write access to
+/// `range` of the destination buffer. Also returns that buffer, unless it could not be reclaimed.
 pub(super) async fn read(
     link: &Arc<Link>,
     request: Request,
@@ -166,13 +167,13 @@ struct DirectRead {
 }
 
 impl DirectRead {
-    /// Handles the gateway's messages until its final response. Returns the request's grants if
-    /// the connection dies first.
+    /// Handles the gateway's messages until its final response. If the connection dies first,
+    /// returns the request's grants as the error.
     async fn run(&mut self) -> Result<Reply, RequestGrants> {
         loop {
             if self.is_gateway_awaiting_grants {
-                // The last `Assign` got no reply because the read has failed. Reply with no grants,
-                // which cancels the read.
+                // The read has failed, so the last `Assign` was left without a reply. Reply with an
+                // empty list of grants, which cancels the read.
                 self.send_grants(Vec::new()).await;
             }
             let result = match self.call.next_event(self.response_timeout).await {

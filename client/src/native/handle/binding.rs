@@ -23,7 +23,8 @@ pub(super) type OpenedItem = Result<(SessionPin, ObjectInfo), Failure>;
 pub(super) enum Binding {
     Pinned(SessionPin),
     Unpinned {
-        /// The bucket, with a version selector if the object was opened by version id.
+        /// The bucket name. If the object was opened by version id, it ends in a `VersionSelector`
+        /// suffix, as in `photos?versionId=…`.
         bucket_with_selector: String,
         /// Whether the object was opened over HTTP, rather than over RDMA on a gateway that is too
         /// old to support handles.
@@ -36,7 +37,7 @@ pub(super) enum Binding {
 pub(super) struct SessionPin {
     pub(super) link: Arc<Link>,
     pub(super) handle_id: u64,
-    /// The bucket name, followed by the version selector that names this handle.
+    /// The bucket name with a `VersionSelector` suffix that names this handle.
     resource: String,
     key: String,
     pub(super) is_closed: AtomicBool,

@@ -1,7 +1,7 @@
-//! One-sided reads of the copy of an object that a gateway has loaded into its memory.
+//! One-sided reads (without a request) of an object that a gateway has loaded into its memory.
 //!
-//! Every read is verified against the copy's block table, which holds a checksum for each block. A
-//! copy that fails this check is not used again.
+//! The loaded copy comes with a table that holds a checksum for each block. Every read is verified
+//! against that table. A copy that fails this check is not used again.
 
 use super::binding::SessionPin;
 use super::{OpenOptions, permanent_error};
@@ -58,8 +58,9 @@ impl LoadedCopy {
                 "the connection uses tcp, not shm or verbs",
             ));
         }
-        // Register the copy in the connection's `loaded_copies` before sending the request, so that
-        // a `Withdrawn` message right after the response is not missed.
+        // Register the copy in the connection's `loaded_copies` before sending the request. The
+        // gateway may withdraw the copy right after its response, and that `Withdrawn` message must
+        // not be missed.
         let is_withdrawn = Arc::new(AtomicBool::new(false));
         {
             let mut state = link.core.state();
@@ -198,9 +199,11 @@ impl LoadedCopy {
     }
 }
 
-/// Reads `range` of the memory that `grants` cover with RDMA READs, and passes each chunk with its
-/// offset to `consume`, in order. Posts no READ after the copy is withdrawn: the gateway is about
-/// to revoke the grants, and a rejected READ would break the connection.
+/// Reads `range` with RDMA READs, and passes each chunk with its offset to `consume`, in order.
+/// `grants` give read access to consecutive ranges of the gateway's memory.
+///
+/// Posts no READ after the gateway has withdrawn the copy: the gateway is about to revoke the
+/// grants, and a rejected READ would break the connection.
 async fn rdma_read_granted_range(
     (connection, is_withdrawn): (&Connection, &AtomicBool),
     grants: &[Remote],

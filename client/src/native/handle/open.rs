@@ -1,4 +1,5 @@
-//! Opens objects, and opens a handle's version again after its session has ended.
+//! Opens object handles. Also reopens a handle's object version after its gateway session has
+//! ended.
 
 use super::binding::{Binding, OpenedItem, SessionPin, is_version_gone};
 use super::{HandleInner, ObjectHandle, permanent_error, replace_locked};
@@ -105,8 +106,8 @@ impl Client {
         results
     }
 
-    /// Turns the results of a batch open (`items`) into handles. Opens a key individually if it has
-    /// no result, or if its result is a retryable error.
+    /// Turns the results of a batch open into handles. Opens a key individually if it has no
+    /// result, or if its result is a retryable error.
     async fn finish_opening_batch(
         &self,
         bucket: &str,

@@ -31,7 +31,8 @@ const STANDARD_HEADERS: [&str; 6] = [
     "expires",
 ];
 
-/// Response headers that carry an object's version id and that version's attributes.
+/// Response headers that carry an object version's id, storage class, tag count, Object Lock
+/// settings and encryption.
 const VERSION_RESPONSE_HEADERS: [&str; 10] = [
     "x-amz-version-id",
     "x-amz-storage-class",
@@ -106,8 +107,8 @@ pub(super) fn precondition_header(precondition: &Precondition) -> Option<(String
 pub(super) const CHECKSUM_MODE_HEADER: &str = "x-amz-checksum-mode";
 
 /// Builds the range, condition and checksum-mode headers of a GET or HEAD. Rejects an empty or
-/// inverted range, as the native protocol does; an HTTP server would ignore it and return the whole
-/// object.
+/// inverted range, as the native (RDMA) protocol does. An HTTP server would ignore such a range and
+/// return the whole object.
 pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, Failure> {
     let Conditions {
         matches: if_match,
@@ -157,8 +158,8 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
         .collect())
 }
 
-/// Builds the error that a gateway would return over the native protocol, for a request that the
-/// client rejects without sending it.
+/// Builds the error for a request that the client rejects without sending it. The error is the same
+/// as a gateway would return over RDMA.
 fn local_rejection(code: &str, message: impl Into<String>) -> Failure {
     Refusal {
         code: code.to_owned(),

@@ -27,10 +27,10 @@ pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
     elements(xml, "Bucket").map(parse_bucket).collect()
 }
 
-/// Parses a ListObjectVersions response into entries and a continuation token. Entries are sorted
-/// by key, with each key's latest version first. A key's other entries are sorted by date, newest
-/// first, because versions and delete markers are parsed separately, which loses their relative
-/// order.
+/// Parses a ListObjectVersions response into entries and a continuation token.
+///
+/// Versions and delete markers are parsed separately, which loses their relative order. The entries
+/// are therefore sorted again: by key, then the latest version first, then by date, newest first.
 pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)> {
     let mut entries = Vec::new();
     for (element_name, is_marker) in [("Version", false), ("DeleteMarker", true)] {

@@ -1,8 +1,8 @@
-//! The caller's side of one request on a link: sending it, sending its chunks, and receiving its
-//! response.
+//! The caller's side of one request on a link (a gateway connection): sending the request and its
+//! data, and receiving the response.
 //!
-//! Invariant: dropping a request that was never sent removes its entry from the link's table and
-//! releases its grants.
+//! Invariant: dropping a request that was never sent removes it from the link's pending requests,
+//! and releases its grants (the gateway's remote access to client memory).
 
 use super::{Event, Link, Reply, RequestGrants, SlotGuard};
 use crate::native::error::{Error, Failure};
@@ -62,8 +62,8 @@ impl Call {
         Ok(())
     }
 
-    /// Sends the request and the object's data in one RDMA WRITE to a slot, a buffer that the
-    /// gateway has granted in advance.
+    /// Sends the request and the object's data in one RDMA WRITE to a slot: a gateway buffer to
+    /// which the client is given write access in advance.
     pub(in crate::native) async fn send_in_slot(
         &mut self,
         staging: Buffer,
@@ -95,8 +95,8 @@ impl Call {
         }
     }
 
-    /// Takes the write grant out of a pending request, once the gateway has switched to a direct
-    /// read and so will not use that grant.
+    /// Takes the write grant out of a pending request. Call this once the gateway has switched to a
+    /// direct read: storage nodes then write the data, so the gateway will not use the grant.
     pub(in crate::native) fn take_write_grant(&self) -> Option<Grant> {
         let mut state = self.link.core.state();
         state
@@ -184,7 +184,7 @@ impl Drop for Call {
     fn drop(&mut self) {
         if !self.is_sent {
             let pending_request = self.link.core.state().pending_by_id.remove(&self.id);
-            // Deregistration is slow, so drop the grants outside the lock.
+            // Dropping the grants deregisters memory, which is slow, so do it outside the lock.
             drop(pending_request);
         }
     }

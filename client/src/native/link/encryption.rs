@@ -1,6 +1,6 @@
 //! Binds the connection's encryption to the login, so that a man in the middle can neither read the
-//! traffic nor downgrade it to plaintext. Transport encryption alone would prevent neither: its
-//! handshake uses a publicly known key, and so does not authenticate the peer.
+//! traffic nor downgrade it to plaintext. Transport encryption alone prevents neither attack,
+//! because its handshake uses a publicly known key and does not authenticate the peer.
 
 use crate::native::config::ClientConfig;
 use crate::native::error::Error;
@@ -9,8 +9,8 @@ use tenfour_types::WireEncryption;
 use tenfour_types::native::login::TransportBinding;
 use tenfour_types::native::{CustomerKey, Greeting};
 
-/// Builds the client's greeting, which says that the client supports direct reads, and whether it
-/// allows encryption.
+/// Builds the client's handshake message. It announces support for direct reads from storage nodes,
+/// and says whether the client allows encryption.
 pub(super) fn build_greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting {
     Greeting::new(nonce)
         .with_direct_reads()

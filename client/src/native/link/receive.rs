@@ -83,8 +83,8 @@ async fn receive_until_error(core: &LinkCore, opener: &mut FrameVerifier) -> Err
                 state.free_slots.extend(slot);
                 state.is_stopping |=
                     matches!(&result, Err(rejection) if rejection.message == SHUTTING_DOWN_MESSAGE);
-                // `BatchDone` says nothing about the gateway's availability. For a batch, that was
-                // recorded from its `ItemResults`.
+                // `BatchDone` says nothing about the gateway's availability. A batch's
+                // `ItemResults` messages have already updated it.
                 if !matches!(result, Ok(Response::BatchDone)) {
                     record_availability(&mut state, is_unavailable(&result));
                 }

@@ -1,5 +1,5 @@
-//! Tests requests that are cancelled or fail while waiting to be sent. The tests hold the link's
-//! `sealer` lock to block all sends, which makes the timing deterministic.
+//! Tests requests that are cancelled or fail while waiting to be sent. To make the timing
+//! deterministic, the tests block all sends by holding the lock on the connection's `sealer`.
 
 use super::*;
 use crate::native::{Client, ClientInner, GetOptions, PutOptions, Route, SharedLink};
@@ -13,8 +13,9 @@ use tokio::net::TcpListener;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client connected to a mock gateway. The mock has granted one slot (a buffer for a small PUT),
-/// and responds only when a test tells it to. Its listener is closed, so reconnecting fails.
+/// A client connected to a mock gateway. The mock has given the client one slot (a buffer for a
+/// small PUT), and responds only when a test tells it to. The mock's listener is closed, so
+/// reconnecting fails.
 struct Fixture {
     client: Client,
     link: Arc<Link>,
@@ -114,7 +115,7 @@ impl Fixture {
         (listener, Self::with_config(config).await)
     }
 
-    /// Receives the next request at the mock gateway.
+    /// Receives the next request at the mock gateway, and returns its id and operation.
     async fn next_request(&self, opener: &mut FrameVerifier) -> (u32, Operation) {
         let Ok(Received::Message(frame)) = self.gateway_connection.recv().await else {
             panic!("expected a message from the client")

@@ -1,5 +1,5 @@
-//! An encoder that computes CRC-32C in the same pass as the parity. Benchmarks compare its speed
-//! with that of the production encoder, which computes CRC-64/NVME.
+//! A Reed-Solomon encoder that computes CRC-32C in the same pass as the parity. Benchmarks compare
+//! its speed with that of the production encoder, which computes CRC-64/NVME.
 
 use std::arch::x86_64::{__m512i, _mm_crc32_u64, _mm512_setzero_si512};
 
@@ -56,8 +56,9 @@ impl Checksum<V> for FoldedCrc32c {
 
     #[inline(always)]
     unsafe fn start(self) -> __m512i {
-        // The CRC's initial value (all ones, XORed into the first 4 bytes). It is shifted back by
-        // one vector, because the first `fold` advances the state by one vector.
+        // The CRC's initial value is all ones, XORed into the first 4 bytes of the input. The first
+        // call to `fold` advances the state by one 512-bit vector, so the value is shifted back by
+        // one vector here.
         const SEED: i64 = multiply_by_x_power(0xffff_ffff << 32, 32 - 512).cast_signed();
         // SAFETY: the CPU supports the instruction set.
         unsafe { from_lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }
@@ -115,7 +116,8 @@ impl Crc32cEncoder {
         is_supported.then_some(Self(()))
     }
 
-    /// Encodes one block of each shard, and returns that block's CRC-32C for each of the 14 shards.
+    /// Encodes one byte range (a checksum block) of the stripe's shards. Returns the CRC-32C of
+    /// that range for each of the 14 shards.
     pub(crate) fn encode_block(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -126,7 +128,7 @@ impl Crc32cEncoder {
         check_block(&block, common_length(data, parity));
         let inputs = data.map(<[u8]>::as_ptr);
         let (outputs, is_aligned) = output_pointers::<V>(parity);
-        // SAFETY: `self` proves CPU support; the block is within all slices; `&mut` rules out
+        // SAFETY: `self` proves CPU support; `block` is within all slices; `&mut` rules out
         // overlap.
         unsafe {
             if non_temporal && is_aligned {

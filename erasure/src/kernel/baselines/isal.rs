@@ -130,8 +130,8 @@ impl IsaL {
             .iter_mut()
             .map(|output| output.as_mut_ptr())
             .collect();
-        // SAFETY: the ten inputs and all outputs are at least `shard_bytes` long. ISA-L only reads
-        // the inputs, and `&mut` rules out overlap.
+        // SAFETY: the ten sources and all outputs are at least `shard_bytes` long. ISA-L only reads
+        // the sources, and `&mut` rules out overlap.
         unsafe {
             (self.encode_data)(
                 shard_bytes,

@@ -1,5 +1,5 @@
-//! Anonymous memory, backed by huge pages if available, so that TLB misses do not distort the
-//! measurements.
+//! Anonymous memory for benchmark data. It is backed by huge pages if they are available, so that
+//! TLB misses do not distort the measurements.
 
 use std::io;
 use std::ops::{Deref, DerefMut};

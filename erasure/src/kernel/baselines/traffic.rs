@@ -1,5 +1,6 @@
-//! Generates the encoder's memory traffic without its arithmetic: reads ten shards, and writes one
-//! or four shards. The resulting throughput is an upper bound on any encoder's speed.
+//! Generates the memory traffic of a Reed-Solomon encoder without the arithmetic: reads ten shards,
+//! and writes one or four shards. The resulting throughput is an upper bound on any encoder's
+//! speed.
 
 use std::arch::asm;
 use std::arch::x86_64::{__m256i, __m512i};

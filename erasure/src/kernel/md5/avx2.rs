@@ -1,4 +1,5 @@
-//! Multi-stream MD5 with AVX2: 8 streams in one vector, or 16 in two.
+//! Multi-stream MD5 with AVX2. Each 32-bit lane of a vector hashes a different stream, so one
+//! vector handles 8 streams, and two handle 16.
 
 use std::arch::x86_64::{
     __m256i, _mm256_add_epi32, _mm256_and_si256, _mm256_andnot_si256, _mm256_loadu_si256,
@@ -83,8 +84,9 @@ impl Words for WordVector {
         }
     }
 
-    /// Transposes two 8×8 matrices of words, by interleaving words, then word pairs, then vector
-    /// halves.
+    /// Loads one 64-byte block from each of 8 streams, and transposes the blocks so that vector `i`
+    /// holds word `i` of every stream. The block halves form two 8×8 matrices of words. Each is
+    /// transposed by interleaving words, then word pairs, then vector halves.
     #[inline(always)]
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.

@@ -1,5 +1,5 @@
-//! Multi-stream MD5 with AVX-512: 16 streams. Each of the four round functions, and each rotation,
-//! is a single instruction.
+//! Multi-stream MD5 with AVX-512. Each of a vector's 16 lanes hashes a different stream. Each of
+//! MD5's four round functions, and each rotation, is a single instruction.
 
 use std::arch::x86_64::{
     __m512i, _mm512_add_epi32, _mm512_i32gather_epi32, _mm512_i32scatter_epi32, _mm512_loadu_si512,
@@ -78,8 +78,9 @@ impl Words for WordVector {
         unsafe { self.add_ternary_logic::<0b0011_1001>(b, c, d) }
     }
 
-    /// Transposes a 16×16 matrix of words, by interleaving words, then word pairs, then vector
-    /// quarters.
+    /// Loads one 64-byte block from each of 16 streams, and transposes the blocks so that vector
+    /// `i` holds word `i` of every stream. The 16×16 matrix of words is transposed by interleaving
+    /// words, then word pairs, then vector quarters.
     #[inline(always)]
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.
@@ -160,7 +161,7 @@ impl Words for WordVector {
     }
 }
 
-/// Returns the offset of each stream's state in an array of `Chain`s, in words.
+/// Returns the offset of each stream's MD5 state within an array of states, in 32-bit words.
 #[inline(always)]
 unsafe fn stream_state_offsets() -> __m512i {
     // SAFETY: the CPU supports the instruction set.

@@ -3,7 +3,9 @@
 //!
 //! Hashing a single stream is limited by the latency of MD5's 64 dependent steps, not by
 //! throughput. A vector can therefore process 8 or 16 streams in the time that one stream takes.
-//! The names `f`, `g`, `h` and `i` are the four round functions of RFC 1321.
+//!
+//! The suffixes of `add_f`, `add_g`, `add_h` and `add_i` refer to the round functions F, G, H and I
+//! of RFC 1321.
 //!
 //! Avoid closures here: a closure would be compiled without the target features of the function
 //! that it is inlined into.
@@ -31,7 +33,7 @@ pub(crate) use {avx2::Avx2, avx512::Avx512};
 /// The MD5 state (chaining value) of one stream: the words a, b, c and d.
 pub(crate) type Chain = [u32; 4];
 
-/// Maximum number of streams that any kernel processes in parallel.
+/// Maximum number of streams that any SIMD implementation (kernel) processes in parallel.
 pub(crate) const LANES_MAX: usize = 16;
 /// MD5 block size.
 pub(crate) const BLOCK_BYTES: usize = 64;
@@ -45,9 +47,9 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     fn lanes(&self) -> usize;
     /// Returns the minimum number of streams for which the kernel beats sequential hashing.
     fn min_streams(&self) -> usize;
-    /// Runs the compression function over each input, and updates the corresponding MD5 state in
-    /// `chains`. Panics unless there is one state per input, there are at most `lanes` inputs, and
-    /// all inputs have the same length, which is a multiple of 64 bytes.
+    /// Runs the compression function over each input, and updates the corresponding MD5 state.
+    /// Panics unless there is one state per input and at most one input per lane. Also panics
+    /// unless all inputs have the same length, a multiple of 64 bytes.
     fn advance(&self, chains: &mut [Chain], inputs: &[&[u8]]);
 }
 
@@ -292,8 +294,7 @@ macro_rules! md5_round {
     };
 }
 
-/// Returns the index of the message word that a step of round 1 uses. The functions for rounds 2 to
-/// 4 follow.
+/// Returns the index of the message word that a step of MD5's round 1 uses.
 const fn round_1_word(step: usize) -> usize {
     step % 16
 }
@@ -363,8 +364,8 @@ pub(crate) fn compress_with_crc(md5_state: &mut Chain, blocks: &[u8], previous_c
     crc64_combine(previous_crc, crc64(blocks), blocks.len() as u64)
 }
 
-/// Validates the lengths, pads the inputs to `LANES_MAX` lanes, and calls `advance`. Unused lanes
-/// process the first stream's data, and their results are discarded.
+/// Validates the lengths, pads the inputs to `LANES_MAX` lanes, and calls the given function to
+/// compress them. Unused lanes process the first stream's data, and their results are discarded.
 fn advance_padded_lanes(
     lane_count: usize,
     stream_states: &mut [Chain],

@@ -1,9 +1,9 @@
-//! Multi-stream MD5 with NEON: 16 streams in four vectors.
+//! Multi-stream MD5 with NEON: 16 streams in four vectors, one stream per lane.
 //!
 //! Processing four vectors takes no longer than processing one, because a single vector is limited
-//! by the latency of its dependent instructions. For up to four streams, the kernel uses
-//! general-purpose registers instead, which are twice as fast as NEON there. Both estimates come
-//! from LLVM's scheduling models of Neoverse V2 and N1, and were not measured on hardware.
+//! by the latency of its dependent instructions. With at most four streams, general-purpose
+//! registers are twice as fast as NEON, so the kernel uses those instead. Both estimates come from
+//! LLVM's scheduling models of Neoverse V2 and N1, and were not measured on hardware.
 
 use std::arch::aarch64::{
     uint32x4_t, vaddq_u32, vbslq_u32, vdupq_n_u32, veorq_u32, vld1q_u32, vornq_u32,
@@ -72,7 +72,9 @@ impl Words for WordVector {
         unsafe { self.add(Self(veorq_u32(c.0, vornq_u32(b.0, d.0)))) }
     }
 
-    /// Transposes four 4×4 matrices of words, by interleaving words, then word pairs.
+    /// Loads one 64-byte block from each of 4 streams, and transposes the blocks so that vector `i`
+    /// holds word `i` of every stream. The blocks form four 4×4 matrices of words. Each is
+    /// transposed by interleaving words, then word pairs.
     #[inline(always)]
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable; the

@@ -1,6 +1,6 @@
-//! Portable MD5 without intrinsics, for one stream or four. One stream runs in general-purpose
-//! registers. With four streams, the compiler either vectorizes the code or, if there are enough
-//! general-purpose registers, uses those.
+//! Portable MD5 without intrinsics, for one stream or for four streams in parallel. One stream runs
+//! in general-purpose registers. Four streams run either in auto-vectorized code, or in
+//! general-purpose registers if the architecture has enough of them.
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
 
@@ -47,9 +47,9 @@ impl<const N: usize> Lanes<N> {
         self.zip_with(other, |a, b| a | !b)
     }
 
-    /// An optimization barrier that forces `self` to be computed before anything is added to it.
-    /// For a single stream, the compiler would otherwise reorder the additions and lengthen the
-    /// critical path.
+    /// Forces `self` to be computed before anything is added to it. Without this barrier, the
+    /// compiler would reorder the additions of single-stream MD5 and lengthen the critical path.
+    /// Has no effect with several streams, or on architectures other than x86-64.
     #[inline(always)]
     fn optimization_barrier(self) -> Self {
         #[cfg(all(target_arch = "x86_64", not(miri)))]

@@ -14,8 +14,8 @@ use crate::kernel::x86::crc64::{fold_constants, reduce_to_crc};
 const FOLD_BYTES: usize = size_of::<__m128i>();
 
 /// Updates the MD5 state with the whole blocks of `input`, which must contain at least one block.
-/// Returns the CRC-64/NVME of the stream up to the end of those blocks, where `previous_crc` is the
-/// CRC of the bytes before `input`.
+/// `previous_crc` is the CRC-64/NVME of the stream's bytes before `input`. Returns the CRC of the
+/// stream up to the end of the last whole block.
 ///
 /// # Safety
 /// The CPU must support PCLMULQDQ.
@@ -28,7 +28,8 @@ pub(super) unsafe fn compress_and_fold_crc(
     const FOLD_CONSTANTS: [i64; 2] = fold_constants(128);
     let mut lane_states = [*md5_state; LANES_MAX];
     let fold_constant_vector = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
-    // To continue the previous CRC, XOR it into the first bytes of the input.
+    // To continue the previous CRC, XOR its complement into the first 8 bytes of the input. The
+    // complement undoes that CRC's final inversion.
     let (mut crc_state, mut initial_crc) = (
         _mm_setzero_si128(),
         _mm_set_epi64x(0, (!previous_crc).cast_signed()),

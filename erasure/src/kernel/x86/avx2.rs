@@ -1,6 +1,6 @@
-//! The AVX2 kernel, which multiplies by looking up the products of each byte's two nibbles with
-//! shuffle instructions. With VPCLMULQDQ, the kernel also computes block CRCs while the data is in
-//! registers.
+//! The Reed-Solomon kernel for AVX2. It multiplies in GF(2^8) with shuffle instructions, which look
+//! up the products of each byte's two nibbles in tables. If the CPU has VPCLMULQDQ, the kernel also
+//! computes block CRCs while the data is in registers.
 
 use std::arch::x86_64::{
     __m128i, __m256i, _mm_loadu_si128, _mm_sfence, _mm256_and_si256, _mm256_broadcastsi128_si256,

@@ -1,5 +1,5 @@
-//! CRC-64/NVME folding in 32-byte registers, with one register of state per shard. For processors
-//! that have VPCLMULQDQ but no AVX-512.
+//! CRC-64/NVME by folding (carry-less multiplication) in 32-byte registers, with one register of
+//! state per shard. For processors that have VPCLMULQDQ but no AVX-512.
 
 use std::arch::x86_64::{
     __m256i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_clmulepi64_epi128,
@@ -74,8 +74,9 @@ unsafe fn from_lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
     unsafe { _mm256_set_epi64x(d, c, b, a) }
 }
 
-/// Advances each 128-bit lane of `state` by the bit count that `fold_constants` was computed for,
-/// and XORs `next_vector` into the result.
+/// Folds the next input vector into the CRC state. Each 128-bit lane of `state` is multiplied by
+/// `x^n` modulo the CRC polynomial, where `n` is the bit count that `fold_constants` was computed
+/// for. `next_vector` is then XORed into the result.
 ///
 /// # Safety
 /// The CPU must support AVX2 and VPCLMULQDQ.

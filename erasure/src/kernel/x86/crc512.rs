@@ -1,4 +1,5 @@
-//! CRC-64/NVME folding in 64-byte registers, with one register of state per shard.
+//! CRC-64/NVME by folding (carry-less multiplication) in 64-byte registers, with one register of
+//! state per shard.
 
 use std::arch::x86_64::{
     __m128i, __m512i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_extracti128_si256,
@@ -74,8 +75,9 @@ pub(in crate::kernel) unsafe fn from_lanes(
     unsafe { _mm512_set_epi64(h, g, f, e, d, c, b, a) }
 }
 
-/// Advances each 128-bit lane of `state` by the bit count that `fold_constants` was computed for,
-/// and XORs `next_vector` into the result.
+/// Folds the next input vector into the CRC state. Each 128-bit lane of `state` is multiplied by
+/// `x^n` modulo the CRC polynomial, where `n` is the bit count that `fold_constants` was computed
+/// for. `next_vector` is then XORed into the result.
 ///
 /// # Safety
 /// The CPU must support AVX-512F and VPCLMULQDQ.

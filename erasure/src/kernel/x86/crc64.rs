@@ -1,12 +1,13 @@
 //! CRC-64/NVME by carry-less multiplication: the folding constants and the final reduction.
 //!
-//! A message of any length is folded into one vector that has the same remainder modulo the
+//! Folding reduces a message of any length to one vector that has the same remainder modulo the
 //! polynomial. The caller keeps that vector in a register.
 //!
 //! As in the CRC itself, values are bit-reflected: bit 0 of the first byte is the first bit of the
 //! message, and is the coefficient of the highest power. The carry-less product of two reflected
-//! numbers is off by one bit position. The `- 1` in each exponent compensates for this (Gopal et
-//! al., "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ", 2009).
+//! numbers is off by one bit position. To compensate, each constant uses a power of `x` that is
+//! lower by one (Gopal et al., "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ",
+//! 2009).
 
 use std::arch::x86_64::{
     __m128i, _mm_clmulepi64_si128, _mm_cvtsi64_si128, _mm_cvtsi128_si64, _mm_unpackhi_epi64,
@@ -36,7 +37,8 @@ const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
 
 const REFLECTED_ONE: u64 = 1 << 63;
 
-/// Returns the factors that advance the two halves of a 128-bit lane by `bits` bits.
+/// Returns one factor for each half of a 128-bit lane. Multiplying by them shifts the lane past
+/// `bits` further message bits, modulo the polynomial.
 pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
     [
         multiply_by_x_power(REFLECTED_ONE, bits + 64 - 1).cast_signed(),
@@ -45,8 +47,8 @@ pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
 }
 
 /// Returns the initial folding state. The CRC's initial value is all ones, XORed into the first 8
-/// bytes. It is shifted back by `vector_bits` bits here, because the first fold advances the state
-/// by that many bits.
+/// bytes of the message. The first fold advances the state by `vector_bits` bits, so the value is
+/// shifted back by that many bits here.
 pub(super) const fn seed(vector_bits: i32) -> i64 {
     multiply_by_x_power(u64::MAX, -vector_bits).cast_signed()
 }

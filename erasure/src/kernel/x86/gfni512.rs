@@ -1,5 +1,5 @@
-//! The 512-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, the kernel also
-//! computes block CRCs while the data is in registers.
+//! The Reed-Solomon kernel for 512-bit GFNI, which multiplies in GF(2^8) with a single instruction.
+//! If the CPU has VPCLMULQDQ, the kernel also computes block CRCs while the data is in registers.
 
 use std::arch::x86_64::{
     __m512i, _mm_sfence, _mm512_gf2p8affine_epi64_epi8, _mm512_loadu_si512, _mm512_set1_epi64,

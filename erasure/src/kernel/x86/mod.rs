@@ -1,9 +1,10 @@
-//! The x86-64 kernels: GFNI with 512 and 256 bits, and nibble shuffles with AVX2 and SSSE3.
+//! The Reed-Solomon kernels for x86-64. Two use GFNI (512-bit and 256-bit), and two use shuffles
+//! (AVX2 and SSSE3).
 //!
-//! With GFNI, a multiplication is one `gf2p8affineqb` with the constant's bit matrix. (`gf2p8mulb`
-//! cannot be used, because it uses a different field polynomial.) Without GFNI, two shuffles look
-//! up the products of the nibbles (Plank, Greenan, Miller, "Screaming Fast Galois Field Arithmetic
-//! Using Intel SIMD Instructions", FAST 2013).
+//! With GFNI, multiplying by a constant in GF(2^8) is one `gf2p8affineqb` with that constant's bit
+//! matrix. (`gf2p8mulb` cannot be used, because it has a different field polynomial.) Without GFNI,
+//! two shuffles look up the products of the constant with each byte's two nibbles (Plank, Greenan,
+//! Miller, "Screaming Fast Galois Field Arithmetic Using Intel SIMD Instructions", FAST 2013).
 
 pub(super) mod avx2;
 mod crc256;

@@ -1,5 +1,6 @@
-//! The SSSE3 kernel, for CPUs without AVX2 or GFNI. It multiplies by looking up the products of
-//! each byte's two nibbles with 128-bit shuffle instructions.
+//! The Reed-Solomon kernel for SSSE3, used on CPUs without AVX2 or GFNI. It multiplies in GF(2^8)
+//! with 128-bit shuffle instructions, which look up the products of each byte's two nibbles in
+//! tables.
 
 use std::arch::x86_64::{
     __m128i, _mm_and_si128, _mm_loadu_si128, _mm_set1_epi8, _mm_sfence, _mm_shuffle_epi8,

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 #[derive(Default)]
 pub(super) struct FullBackupTask {
     task: JoinSet<Result<BackupInfo, BackupError>>,
-    /// The backup's number; 0 until it is allocated.
+    /// 0 until the number is allocated.
     number: Arc<AtomicU64>,
     /// Whether the backup runs at the low background rate. True if incremental backups were
     /// possible when the backup started.

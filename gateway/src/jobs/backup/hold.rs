@@ -5,10 +5,10 @@
 //! after a loss of the metadata: the object's new version is not in the backup, and its old data
 //! would have been garbage collected.
 //!
-//! A dedicated lease ([`BACKUP_LEASE_HOLDER`]) therefore acts as a reader that started before the
-//! snapshot. The lease has a watermark in each metadata group, a log index: only data that was
-//! replaced or deleted before it may be collected. When another backup completes, the watermarks
-//! advance to that backup's log indexes.
+//! A dedicated lease ([`BACKUP_LEASE_HOLDER`]) therefore acts like a reader that started before the
+//! backup's snapshot. In each metadata group, the lease has a watermark, which is a Raft log index.
+//! Only data that was replaced or deleted before the watermark may be collected. When another
+//! backup completes, the watermarks advance to that backup's log indexes.
 //!
 //! If no backup completes for a long time, or a disk is full, the lease is ended to free space. The
 //! next backup creates a new lease.

@@ -1,10 +1,10 @@
-//! Schedules periodic metadata backups across all gateways, and decides how long the data
-//! referenced by the newest backup is retained.
+//! Schedules periodic metadata backups across all gateways. Also manages the backup hold, which
+//! keeps deleted data that the newest backup references from being garbage collected.
 //!
 //! Every gateway polls, and starts a backup if the newest one is too old. If several gateways do so
-//! at once, the cluster configuration group (group 0) accepts only one of the backups. Clock errors
-//! can therefore only make a backup early or late. From cluster feature level 3 on, periodic
-//! backups are incremental, and an occasional full backup runs alongside them.
+//! at once, metadata group 0 accepts only one of the backups. Clock errors can therefore only make
+//! a backup early or late. From cluster feature level 3 on, periodic backups are incremental, and
+//! an occasional full backup runs alongside them.
 
 use super::BackupError;
 use super::full::FullBackupTask;
@@ -37,8 +37,7 @@ const TIMEOUT_FACTOR_MAX: u32 = 8;
 /// gateway's backup to finish.
 const EXPECTED_BACKUP_RATE_MIN: u64 = 20 << 20;
 
-/// How long the deleted data that a manual backup references is retained, if automatic backups are
-/// disabled.
+/// If automatic backups are disabled, how long the backup hold lasts after a manual backup.
 const MANUAL_BACKUP_HOLD_DURATION: Duration = Duration::from_secs(3600);
 
 /// Takes periodic backups until dropped.
@@ -236,8 +235,8 @@ impl SchedulerTask {
     }
 
     /// Advances the backup hold to the newest backup, or releases the hold if that backup is older
-    /// than `HOLD_MAX_INTERVALS` intervals. If no backup has ever completed, the hold that the
-    /// failed attempts left behind is released after the same period.
+    /// than `HOLD_MAX_INTERVALS` intervals. Failed attempts also leave a hold behind. If no backup
+    /// has ever completed, that hold is released after the same period.
     async fn update_backup_hold(&mut self, series: &SeriesStatus) {
         let (now, backups) = (Instant::now(), &series.state.backups);
         let is_newest_recent = self.observed_backups.is_newest_backup_recent(now);

@@ -1,8 +1,10 @@
-//! Decides whether the next backup can be incremental, and when another full backup is due.
+//! Decides whether the next metadata backup can be incremental, and when another full backup is
+//! due.
 //!
-//! Full backups are throttled, so that clients do not notice them. Incremental backups (increments)
-//! continue meanwhile. Once a full backup completes, a restore starts from it, and applies the
-//! increments whose snapshots are newer than its own.
+//! A *series* is a chain of backups in which each incremental backup (increment) builds on the
+//! previous backup. Full backups are throttled, so that clients do not notice them. Increments
+//! continue while a full backup runs. Once that backup completes, a restore starts from it, and
+//! applies the increments with newer snapshots.
 
 use super::backup_log_indexes;
 use crate::gateway::Gateway;
@@ -28,7 +30,7 @@ const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
 const FULL_TARGET_DURATION: Duration = Duration::from_hours(3);
 /// Minimum rate of a full backup, in bytes per second.
 const FULL_BACKUP_RATE_MIN: u64 = 8 << 20;
-/// Rate, in bytes per second, of a full backup while no increments can be taken.
+/// Rate of a full backup, in bytes per second, when no increment can be taken until it completes.
 const URGENT_FULL_BACKUP_RATE: u64 = 64 << 20;
 
 /// The metadata service's list of backups, and the settings needed to plan the next one.
@@ -36,7 +38,8 @@ pub(super) struct SeriesStatus {
     pub(super) state: BackupSeries,
     /// Whether incremental backups are supported (cluster feature level 3 and later).
     pub(super) supports_increments: bool,
-    /// How long a backup stays restorable, subject to the limit on the number of backups.
+    /// How long a backup stays restorable, unless the limit on the number of backups removes it
+    /// sooner.
     pub(super) retention: Duration,
 }
 
@@ -72,8 +75,8 @@ impl SeriesStatus {
         }
     }
 
-    /// If an increment can build on the newest backup, returns that backup and its log position in
-    /// each metadata group other than group 0.
+    /// If an increment can build on the newest backup, returns that backup and its Raft log index
+    /// in each metadata group other than group 0.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, GroupLogIndexes)> {
         let newest_backup = self
             .state
@@ -85,8 +88,8 @@ impl SeriesStatus {
     }
 
     /// Whether a full backup is needed, because the increments are too many or too large, or
-    /// because a disk was lost since the last full backup. Repair does not rebuild the shards of
-    /// backups.
+    /// because a disk was lost since the last full backup. A lost disk matters because repair does
+    /// not rebuild the shards of backups.
     pub(super) fn needs_full_backup(&self, lost_disks: &[DiskId]) -> bool {
         let Some(full_backup) = self.newest_full_backup() else {
             return true;
@@ -141,8 +144,8 @@ impl SeriesStatus {
     }
 }
 
-/// Returns the disks that are permanently out of service, including those removed from the map.
-/// Their backup shards are lost.
+/// Returns the disks that are permanently out of service, including those removed from the cluster
+/// map. The backup shards on those disks are lost.
 pub(super) async fn load_lost_disks(gateway: &Gateway) -> Result<Vec<DiskId>, MetadataError> {
     let ClusterResponse::RemovedIds {
         disks: mut lost_disks,

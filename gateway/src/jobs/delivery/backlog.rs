@@ -9,8 +9,8 @@ use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
-/// Each time a backlog stalls for this long, one more gateway, in rank order, starts delivering it.
-/// Takeover is needed because the backlog's event target may not be configured on the primary.
+/// Each time a backlog stalls for this long, the next gateway in rank order also starts delivering
+/// it. Takeover is needed because the backlog's event target may not be configured on the primary.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds of the backoff after a failure.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -21,8 +21,8 @@ const ABANDONED_BACKLOG_RETENTION: Duration = Duration::from_secs(3600);
 pub(super) enum BacklogAction {
     Wait,
     Deliver,
-    /// The target is no longer configured: drop the backlog, unless a bucket still has a rule for
-    /// the target.
+    /// The event target is not configured on this gateway. Drop the backlog, unless a bucket still
+    /// has a notification rule for that target.
     Discard,
 }
 

@@ -1,11 +1,11 @@
-//! Delivers event notifications from the metadata groups' outboxes, where each group stores the
-//! events that it has yet to send. Each event is delivered at least once, and events for the same
-//! key are delivered in order.
+//! Delivers event notifications from the metadata groups' outboxes. An outbox holds the events that
+//! its metadata group has yet to send. Each event is delivered at least once, and events for the
+//! same object key are delivered in order.
 //!
-//! An outbox has one *backlog* (queue) per event target, so an unavailable target delays only its
-//! own events. Backlogs are distributed among the live gateways. Two gateways may briefly deliver
-//! the same backlog if one of them is slow or restarts. Events are then duplicated, but each
-//! gateway still sends them in order.
+//! An outbox has one *backlog* (queue) per event target (destination), so an unavailable target
+//! delays only its own events. Backlogs are distributed among the live gateways. Two gateways may
+//! briefly deliver the same backlog if one of them is slow or restarts. Events are then duplicated,
+//! but each gateway still sends them in order.
 //!
 //! While no bucket has a notification configuration, the outboxes are polled only once a minute.
 
@@ -38,8 +38,8 @@ use xxhash_rust::xxh3::xxh3_64;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between polls while no bucket has a notification configuration.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between checks of the cached configuration for a new notification rule, which ends an
-/// idle wait early.
+/// Interval between checks of the cached configuration for new notification rules. A new rule cuts
+/// the wait for `IDLE_POLL_INTERVAL` short.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the list of live gateways is cached.
 const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ const EVENTS_PER_PAGE: u32 = 500;
 /// for the same key use the same lane, which keeps them in order.
 const LANE_COUNT: usize = 16;
 
-/// Delivers events until dropped.
+/// Handle to the background delivery task, which stops when this is dropped.
 pub struct EventDelivery(JoinHandle<()>);
 
 impl Drop for EventDelivery {
@@ -82,7 +82,8 @@ struct DeliveryTask {
     backlogs: HashMap<BacklogId, BacklogState>,
     /// Page deliveries in progress, at most one per backlog.
     page_deliveries: JoinSet<(BacklogId, PageOutcome)>,
-    /// The time of the last refresh, and the leases of the live gateways at that time.
+    /// When the list of live gateways was last refreshed, and the list itself. A gateway is
+    /// identified by the id of its metadata lease.
     live_gateways: (Option<Instant>, Vec<LeaseId>),
 }
 
@@ -90,7 +91,7 @@ struct DeliveryTask {
 struct PageOutcome {
     /// All events with a lower sequence number have been delivered or dropped.
     delivered_below: u64,
-    /// Sequence numbers of the later events that were delivered or dropped although an earlier one
+    /// Sequence numbers of the events that were delivered or dropped although an earlier event
     /// failed.
     delivered_out_of_order: BTreeSet<u64>,
     rejections: RejectedEvents,
@@ -136,8 +137,8 @@ impl DeliveryTask {
     /// Records the result of a page. Returns whether the next page can be delivered immediately.
     fn record_outcome(&mut self, job_result: Option<(BacklogId, PageOutcome)>) -> bool {
         let Some((backlog_id, outcome)) = job_result else {
-            // A job panicked. Since it is not known which backlog it was delivering, reset the
-            // state of all backlogs.
+            // A page delivery task panicked. Its backlog is unknown, so reset the state of all
+            // backlogs.
             self.backlogs.clear();
             return false;
         };
@@ -215,8 +216,8 @@ impl DeliveryTask {
         Ok(())
     }
 
-    /// Starts delivering a page of a backlog if it is this gateway's turn, or discarding a page if
-    /// the backlog's event target no longer exists.
+    /// Starts delivering a page of a backlog if it is this gateway's turn. If the backlog's event
+    /// target no longer exists, starts discarding a page instead.
     fn start_page_if_due(&mut self, backlog_id: BacklogId, backlog: EventBacklog) {
         let now = Instant::now();
         let state = self
@@ -319,7 +320,7 @@ async fn read_event_page(
     }
 }
 
-/// Delivers one page of a backlog.
+/// Delivers or discards one page of a backlog.
 struct PageWorker<'a> {
     gateway: &'a Gateway,
     group: MetaGroupId,
@@ -330,7 +331,6 @@ struct PageWorker<'a> {
 #[derive(Default)]
 struct LaneOutcome {
     accepted_events: Vec<u64>,
-    /// Events that the target rejected.
     rejected_events: Vec<u64>,
     /// Errors by event sequence number: one for each rejected event, and one for the event that
     /// stopped the lane.

@@ -7,8 +7,8 @@ use tenfour_metadata_client::api::index::{Event, EventKind};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::notification;
 
-/// Builds the message for one event. For events on the same key, `sequencer` increases
-/// lexicographically over time.
+/// Builds the message for one event. For events on the same key, the message's `sequencer` field
+/// increases lexicographically over time.
 pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
     let event_details = &event.notification;
     let event_name = notification::event_name(event_details.kind).trim_start_matches("s3:");
@@ -25,8 +25,8 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
         object.insert("versionId".into(), event.version.to_string().into());
     }
     object.insert("sequencer".into(), format!("{:016X}", event.number).into());
-    // The AWS SDKs' event parsers require either an IP address here, or the name that S3 uses for
-    // its own actions.
+    // The AWS SDKs' event parsers require `sourceIPAddress` to be either an IP address or
+    // `s3.amazonaws.com`, which S3 uses for its own actions.
     let source_address = match event_details.kind {
         EventKind::Expired | EventKind::ExpiredMarkerCreated => "s3.amazonaws.com",
         _ if event_details.address.is_empty() => "0.0.0.0",
@@ -55,7 +55,7 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
     json!({ "Records": [record] }).to_string().into()
 }
 
-/// Whether the version still exists after the event.
+/// Whether the object version still exists after the event.
 const fn version_exists_after_event(kind: EventKind) -> bool {
     matches!(
         kind,

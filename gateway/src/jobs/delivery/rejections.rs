@@ -1,13 +1,14 @@
-//! Tracks events that an event target rejects while it accepts others. Such events are eventually
-//! dropped, because they would otherwise block later events forever.
+//! Tracks events that an event target (the destination of bucket notifications) rejects while it
+//! accepts others. Such events are eventually dropped, because they would otherwise block later
+//! events forever.
 //!
-//! An event is dropped only if the target has actually accepted another event; the status code
-//! alone is not trusted. A target with a wrong token or address rejects everything, in which case
-//! all events wait until its configuration is fixed.
+//! The status code of a rejection is not enough to drop an event: the target must also have
+//! accepted another event. A target with a wrong token or address rejects everything, so all events
+//! wait until its configuration is fixed.
 //!
 //! If all remaining events are queued behind a rejected event, the target gets no chance to accept
-//! one. So once the rejected event is overdue, the events behind it are sent out of order, up to
-//! the next failure.
+//! one. So once the rejected event is overdue (see `RejectedEvents::is_overdue`), the events behind
+//! it are sent out of order, up to the next failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,12 +20,12 @@ use tokio::time::Instant;
 const ATTEMPTS_BEFORE_DROP: u32 = 5;
 const REJECTED_DURATION_BEFORE_DROP: Duration = Duration::from_secs(60);
 
-/// The rejected events of one backlog.
+/// The rejected events of one backlog (the queue of undelivered events for one event target).
 #[derive(Default)]
 pub(super) struct RejectedEvents {
     /// Events that were rejected but not dropped, by sequence number.
     histories: BTreeMap<u64, RejectionHistory>,
-    /// Dropped events that have not yet been removed from the backlog.
+    /// Sequence numbers of the dropped events that are still in the backlog.
     dropped_events: BTreeSet<u64>,
 }
 
@@ -36,8 +37,9 @@ struct RejectionHistory {
 }
 
 impl RejectedEvents {
-    /// Whether one more rejection would make this event old enough, and often enough rejected, to
-    /// be dropped. Later events may then be sent ahead of it.
+    /// Whether the event's next rejection would reach both thresholds for dropping it:
+    /// `ATTEMPTS_BEFORE_DROP` and `REJECTED_DURATION_BEFORE_DROP`. Later events may then be sent
+    /// ahead of it.
     pub(super) fn is_overdue(&self, event_number: u64, now: Instant) -> bool {
         let is_overdue = |rejection: &RejectionHistory| {
             rejection.attempts + 1 >= ATTEMPTS_BEFORE_DROP
@@ -47,8 +49,8 @@ impl RejectedEvents {
         self.histories.get(&event_number).is_some_and(is_overdue)
     }
 
-    /// Records which events were rejected, and whether any others were accepted. Returns the events
-    /// to drop.
+    /// Records which events the target rejected in a delivery attempt, and whether it accepted any
+    /// others. Returns the sequence numbers of the events to drop.
     pub(super) fn record(
         &mut self,
         rejected_events: &[u64],

@@ -1,4 +1,5 @@
-//! Removes expired versions and uploads, on condition that they have not changed since the scan.
+//! Removes the object versions and multipart uploads that a lifecycle scan found expired, provided
+//! that they have not changed since the scan.
 
 use super::{LifecycleScanner, ScanError};
 use crate::commit::CommitError;
@@ -16,9 +17,9 @@ use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
-/// A bucket and a snapshot of its lifecycle rules. As the authorizer of removals, it denies them if
-/// the bucket's rules differ from the snapshot. No removal based on the old rules can therefore
-/// commit after a rule change has been acknowledged.
+/// A bucket and a snapshot of its lifecycle rules. Its `Authorize` implementation denies a removal
+/// if the bucket's current rules differ from the snapshot. So once a rule change has been
+/// acknowledged, no removal based on the old rules can commit.
 pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,
@@ -116,9 +117,9 @@ impl Removal {
         // Make the removal conditional on the tags, since the rule may no longer match if the tags
         // change.
         let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
-        // The metadata group decides whether a delete marker is created, and sets the event kind
-        // accordingly. The kind is predicted here only to select the notification rule, since rules
-        // distinguish an expiry that creates a marker from one that does not.
+        // The metadata group decides whether to create a delete marker, and sets the event kind
+        // accordingly. Notification rules distinguish the two kinds of expiry, so predict the kind
+        // here, only to select the rule.
         let creates_delete_marker = is_current_version && bucket.is_versioned();
         let event_kind = if creates_delete_marker {
             EventKind::ExpiredMarkerCreated
@@ -153,7 +154,8 @@ impl Removal {
 }
 
 impl LifecycleScanner {
-    /// Commits a removal. Returns false if the entry had changed or could not be removed.
+    /// Commits the removal of a version or upload. Returns false if it had changed or could not be
+    /// removed.
     pub(super) async fn remove(
         &self,
         bucket_rules: &BucketWithRules,
@@ -172,7 +174,7 @@ impl LifecycleScanner {
                 tenfour_ops::counters::increment(removal.counter(self.gateway.counters()));
                 Ok(true)
             }
-            // The entry was replaced or is locked, or its bucket is being deleted.
+            // The version or upload was replaced or is locked, or its bucket is being deleted.
             Err(CommitError::Rejected(rejection)) => {
                 tracing::debug!(
                     key = key.as_str(),

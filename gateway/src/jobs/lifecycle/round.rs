@@ -238,7 +238,8 @@ impl<'a> DailyScan<'a> {
         Ok((response.response, started_at.elapsed()))
     }
 
-    /// Commits the removals from a page of `row_count` rows, and then pauses.
+    /// Removes the expired versions or uploads that were found in a page of `row_count` rows, and
+    /// then pauses.
     async fn remove_and_pause(
         &mut self,
         bucket_rules: &BucketWithRules,

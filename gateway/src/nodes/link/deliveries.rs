@@ -1,8 +1,9 @@
-//! Deliveries: requests that ask a node to write a chunk into a client's memory during a direct
-//! read.
+//! Deliveries: requests that ask a node to write a chunk into a client's memory. They are part of a
+//! *direct read*, in which the data bypasses the gateway.
 //!
-//! Deliveries are tracked separately from other requests. Their duration depends on the client, and
-//! a stalled client must neither make a node look late nor use up the link's request limit.
+//! Deliveries are tracked separately from other requests, because their duration depends on the
+//! client. A stalled client must neither make a node look slow nor use up the connection's request
+//! limit.
 
 use super::{Link, NodeError, ResponseLatency, Waiter};
 use crate::nodes::Inbox;
@@ -106,8 +107,8 @@ impl Link {
             self.connection.post_send(message).now_or_never(),
             Some(Ok(_))
         );
-        // If the entry is gone, the connection has just failed and the error is already in the
-        // inbox. Return `Ok` then, so that it is not reported twice.
+        // If the pending delivery is no longer in the table, the connection has just failed and the
+        // error is already in the inbox. Return `Ok` then, so that the error is not reported twice.
         if !is_posted && self.state.lock().deliveries.remove(&request_id).is_some() {
             return Err(NodeError::Busy);
         }

@@ -15,8 +15,8 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
 
     let gateway = cluster.gateway().await;
     put(&gateway, "b", pattern(3, 200_000)).await.unwrap();
-    // Wait for the gateway to publish its stripe watermark (the id below which all its stripes are
-    // committed or abandoned), which it does every second.
+    // Wait for the gateway to publish its stripe watermark, which it does every second. Every
+    // stripe of this gateway with an id below the watermark is committed or abandoned.
     sleep(Duration::from_secs(3)).await;
     put(&gateway, "c", pattern(4, 200_000)).await.unwrap();
     assert_eq!(

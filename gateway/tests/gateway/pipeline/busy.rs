@@ -1,5 +1,5 @@
-//! Tests reads from nodes that stay connected, but report overload or never respond. Those nodes
-//! are mocks, which count the fetch requests that they receive.
+//! Tests reads from storage nodes that stay connected, but report overload or never respond. Those
+//! nodes are mocks, which count the shard fetch requests that they receive.
 
 use crate::support::harness::{Cluster, assert_reads_back, cluster_key, pattern, put};
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use tenfour_types::{Epoch, Scaled as _, Wire as _};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
-/// How a mock node handles a fetch.
+/// How a mock node handles a request for a shard.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FetchBehaviour {
     /// Rejects the fetch as overloaded.

@@ -34,7 +34,7 @@ async fn replaced_version_is_never_served_from_cache() {
     );
     let key = ObjectKey::new("hot").unwrap();
     for seed in 0..12 {
-        // Keep the length constant, and alternate the gateway through which the object is replaced.
+        // Keep the object's length constant, and overwrite the object through each gateway in turn.
         let writing_gateway = if seed % 2 == 0 {
             &first_gateway
         } else {
@@ -139,8 +139,9 @@ async fn partly_cached_object_is_read_from_both_cache_and_nodes() {
         let range = ReadRange::From(start as u64, Some(end as u64));
         assert!(read(&gateway, "weights", range).await.unwrap() == body[start..end]);
     };
-    // The cache admits a range on its second read, so read this one twice. It is unaligned and
-    // spans two stripes. The first read of the whole object then hits the cached pages.
+    // The cache admits a range on its second read, so read this range twice. The range is not
+    // aligned to cache pages, and spans two stripes. A later read of the whole object hits the
+    // pages that were cached here.
     for _ in 0..2 {
         assert_range_reads_back((7 << 20) + 5, (13 << 20) - 9).await;
     }
@@ -199,7 +200,7 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
         "expected some shared lookups and shared reads, but counted {shared_counts:?} in {} GETs",
         10 * READER_COUNT
     );
-    // Outstanding fetches hold their memory until the nodes respond.
+    // Shard fetches that are still outstanding hold gateway buffers until the nodes respond.
     let deadline = Instant::now() + Duration::from_secs(20);
     while gateway.free_bytes() < initial_free_bytes {
         assert!(

@@ -429,8 +429,8 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
     }
 }
 
-/// Counts the occurrences of `text` on the nodes' disks. It uses `corrupt` only to get at the
-/// files' bytes, and changes nothing.
+/// Counts the occurrences of `text` on the nodes' disks. It calls the mock disk's `corrupt` method
+/// only to access each file's bytes, and changes nothing.
 fn count_occurrences_on_disks(cluster: &Cluster, text: &[u8]) -> usize {
     let mut occurrences = 0;
     for disk in cluster.disks.values() {

@@ -38,8 +38,8 @@ async fn each_node_uses_best_available_transport() {
     let cluster = Cluster::start_with_shm_and_tcp(14, |node_id, mut endpoints| {
         let socket_path = endpoints[0].split_once(":/").unwrap().1.to_owned();
         match node_id {
-            // Node 0 advertises its shared-memory socket as being on another host. The gateway must
-            // not try it, although the same path exists on this host.
+            // Node 0 claims that its shared-memory socket is on another host. The gateway must not
+            // connect to that socket, although the same path exists on this host.
             0 => endpoints[0] = format!("shm@0123456789abcdef:/{socket_path}"),
             // Node 1 advertises node 2's socket. The gateway connects to that socket, finds the
             // wrong node id, and falls back to TCP.

@@ -116,8 +116,8 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
     );
 }
 
-/// A disk that was marked as poisoned (unreliable) after a transient fault still holds its shards.
-/// Reads normally avoid such disks, but must use them if more than four are poisoned.
+/// A disk is marked as poisoned (unreliable) after a transient fault, but it still holds its
+/// shards. Reads normally avoid poisoned disks, but must use them if more than four are poisoned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     let cluster = Cluster::start(14, 1).await;
@@ -226,8 +226,8 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
-    // Once the node responds again, the gateway regains its staging slots (the node's receive
-    // buffers for shards), and sends it shards as before.
+    // Once the slow node responds again, the gateway regains that node's staging slots (receive
+    // buffers for shards). It then sends shards to the node as before.
     cluster.set_flush_delay(6, Duration::ZERO);
     let wait_for_regained_slots = async {
         while gateway.free_staging_slot_count() < 14 * 16 {
@@ -288,8 +288,8 @@ async fn gateway_gets_more_staging_slots_after_other_gateways_leave() {
     for other_gateway in other_gateways {
         other_gateway.shutdown().await;
     }
-    // The gateway periodically opens a new connection to each node, and switches to it only if it
-    // has more staging slots.
+    // The gateway periodically opens a new connection to each node. It switches to the new
+    // connection only if that connection offers more staging slots.
     let wait_for_more_slots = async {
         while gateway.free_staging_slot_count() < 14 * usize::from(STAGING_SLOTS_PER_PEER) / 2 {
             // Keep sending requests: none may fail while the gateway replaces its connections.
@@ -311,9 +311,9 @@ async fn hung_disk_does_not_affect_other_disks_of_its_node() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.set_flush_delay(4, Duration::from_secs(12));
     let map = gateway.metadata().map();
-    // Whether the stripe's shard that is assigned to `disk` was written there, and not to a
-    // substitute disk. `None` if the placement group assigns none of the stripe's shards to that
-    // disk.
+    // Each shard has a home disk, which its placement group assigns. For the shard whose home is
+    // `disk`, returns whether it was written there rather than to a substitute disk. Returns `None`
+    // if the stripe has no such shard.
     let is_on_assigned_disk = |row: &StripeRow, disk| {
         let index = row
             .shards()
@@ -646,8 +646,8 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    // Rewrite the manifest with one extent more than a metadata lookup can return, so that the GET
-    // needs a second lookup.
+    // Rewrite the manifest so that it has more extents than one metadata lookup can return. The GET
+    // then needs a second lookup.
     let row = cluster.stripes().await.remove(0);
     let make_extent = |number| Extent {
         stripe: row.id,
@@ -849,8 +849,8 @@ impl Codec for FaultyCodec {
     }
 }
 
-/// Stores a one-stripe object with a faulty codec, and stops the nodes of its first
-/// `lost_shard_count` data shards.
+/// Stores a one-stripe object with a faulty codec. Then stops the nodes that hold the stripe's
+/// first `lost_shard_count` data shards.
 async fn store_with_faulty_codec(
     bad_parity_index: usize,
     lost_shard_count: usize,

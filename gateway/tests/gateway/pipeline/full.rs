@@ -1,6 +1,6 @@
-//! Tests writes to a cluster with full disks. Shards go to substitute disks instead, so a stripe
-//! may span fewer nodes. A PUT is rejected if its stripes could then not survive the loss of two
-//! nodes (or of one node, if many nodes are down).
+//! Tests writes to a cluster with full disks. A shard whose disk is full goes to a substitute disk,
+//! so a stripe may span fewer nodes. A PUT is rejected if its stripes would then not survive the
+//! loss of two nodes (or of one node, if many nodes are down).
 
 use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
 use tenfour_gateway::Gateway;
@@ -18,9 +18,9 @@ fn fill_disks(cluster: &Cluster, disk_ids: std::ops::RangeInclusive<u32>) {
     disk_ids.for_each(|id| cluster.disks[&id].set_faults(disk_full_faults));
 }
 
-/// Stores objects until some stripe has at least `min_substituted_shards` shards on substitute
-/// disks, or a PUT is rejected. Returns the rejected PUT's error, if any. Pass 15, more than a
-/// stripe has, to continue until a rejection.
+/// Stores objects until a PUT is rejected, or until some stripe has at least
+/// `min_substituted_shards` shards on substitute disks. Returns the rejected PUT's error, if any. A
+/// stripe has at most 14 shards, so pass 15 to continue until a PUT is rejected.
 async fn store_until_substitutes_used(
     cluster: &Cluster,
     gateway: &Gateway,

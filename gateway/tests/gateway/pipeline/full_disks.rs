@@ -1,5 +1,5 @@
-//! Tests that, in clusters with few nodes, full disks never concentrate a stripe on so few disks
-//! that one disk loss destroys it.
+//! Tests full disks in clusters with few nodes. A stripe must never be concentrated on so few disks
+//! that the loss of one disk destroys it.
 
 use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
 use tenfour_gateway::Gateway;
@@ -9,9 +9,11 @@ use tenfour_placement::Tolerance;
 
 const OBJECT_BYTES: usize = 10 << 20;
 
-/// Makes a disk full, then stores objects until a PUT is rejected, and returns its error. If no
-/// stripe used substitute disks before the call, it instead returns `None` as soon as two stripes
-/// use them.
+/// Makes a disk full, and then stores objects.
+///
+/// If no stripe had shards on substitute disks before the call, returns `None` as soon as two
+/// stripes have. Otherwise, continues until a PUT is rejected. Whenever a PUT is rejected, returns
+/// its error.
 async fn fill_disk_and_store_objects(
     cluster: &Cluster,
     gateway: &Gateway,
@@ -51,8 +53,8 @@ async fn fill_disk_and_store_objects(
     );
 }
 
-/// Asserts that stripes keep `expected_tolerance` while only the first of `full_disks` is full.
-/// Once both are full, that tolerance cannot be met, so PUTs must be rejected.
+/// Fills the two `full_disks`, one after the other. With one full disk, new stripes must still have
+/// `expected_tolerance`. With both full, they cannot have it, so PUTs must be rejected.
 async fn assert_tolerance_kept_or_put_rejected(
     cluster: Cluster,
     full_disks: [u32; 2],

@@ -53,8 +53,8 @@ async fn objects_of_every_size_read_back_and_have_all_their_shards() {
     gateway.shutdown().await;
 }
 
-/// With more than 64 nodes, a gateway leaves each node dormant (unconnected) until a request needs
-/// it.
+/// In a cluster of more than 64 nodes, a gateway connects to a node only when a request needs it.
+/// Until then, the node is called dormant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shards_on_dormant_nodes_are_verified() {
     let cluster = Cluster::start(65, 1).await;
@@ -605,7 +605,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let mut paused_readers = Vec::new();
     for _ in 0..5 {
         let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-        // Hold the chunk, as the connection of a stalled client would.
+        // Keep the chunk allocated, as the connection of a stalled client would.
         let first_chunk = object_reader.body.next().await.unwrap().unwrap();
         paused_readers.push((object_reader.body, first_chunk));
     }
@@ -642,15 +642,16 @@ async fn slow_steady_readers_leave_memory_for_others() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;
-    // The slow readers will not free enough memory within this timeout by themselves, so the
-    // gateway has to reclaim it from them.
+    // The slow readers would not free enough memory within this timeout, so the gateway has to
+    // reclaim memory from them.
     config.memory_timeout = Duration::from_secs(30);
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, 25 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
-    // Hold chunks until they reach the limit on pool memory that client connections may pin. The
-    // gateway then gives further readers copies of their data instead of pool buffers.
+    // Client connections may hold only a limited share of the memory pool. Keep enough chunks
+    // allocated to reach that limit. Later readers then receive copies of the data instead of pool
+    // buffers.
     let mut object_reader = gateway
         .get(&Root, &key, ReadRange::From(0, Some(10 * MIB as u64)))
         .await
@@ -729,8 +730,8 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
         cluster.set_flush_delay(node_id, Duration::from_millis(50));
     }
     let mut min_fanout_time = Duration::MAX;
-    // Sequential flushes would take 700 ms. Other tests may be using the CPUs, so retry until one
-    // PUT is fast enough.
+    // The fan-out sends the shards to all 14 nodes. If their flushes ran one after another, it
+    // would take 700 ms. Other tests may be using the CPUs, so retry until one PUT is fast enough.
     let started_at = Instant::now();
     while min_fanout_time >= Duration::from_millis(350) {
         assert!(

@@ -1,4 +1,4 @@
-//! Tests nodes that are reachable over two network links (rails). The gateway uses both links, and
+//! Tests storage nodes that are reachable over two network links. The gateway uses both links, and
 //! either one takes over when the other fails.
 
 use crate::support::harness::{Cluster, round_trip};

@@ -1,5 +1,5 @@
-//! Tests repacking, which moves small objects into new shared stripes if they are alone in their
-//! stripe, or if their stripe holds mostly deleted data.
+//! Tests repacking, which moves small objects into new shared stripes. An object is moved if it is
+//! alone in its stripe, or if its stripe holds mostly deleted data.
 
 use crate::support::harness::{Body, Cluster, Root, assert_reads_back, pattern, put};
 use futures::future::join_all;
@@ -39,7 +39,7 @@ async fn wait_for_stripe_count(cluster: &Cluster, expected_count: usize) {
         .expect("the old stripes were not freed after repacking");
 }
 
-/// Reads all `images`, and returns the number of shards fetched.
+/// Reads back all `images`, given as (key, data), and returns the number of shards fetched.
 async fn read_and_count_fetched_shards(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 {
     let fetched_shards = || {
         gateway
@@ -103,7 +103,6 @@ async fn object_alone_in_its_stripe_needs_one_fetch_after_repacking() {
     );
 }
 
-/// Returns an `AccessRequest` for the root user.
 fn root_access_request() -> AccessRequest {
     Requester::new("root", "secret").access_request(BucketName::new("bucket").unwrap(), None)
 }
@@ -156,7 +155,7 @@ async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
         ..cluster.gateway_config()
     };
     let gateway = cluster.gateway_with(config).await;
-    // Store 100 objects in one metadata group, ten at a time, and keep two of every ten.
+    // Store 100 objects in one metadata group, ten at a time. Then delete eight of every ten.
     let metadata = gateway.metadata();
     let bucket_id = metadata.config().buckets.values().next().unwrap().id;
     let group = metadata.index_groups()[0];

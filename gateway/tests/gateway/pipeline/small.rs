@@ -46,7 +46,6 @@ async fn total_live_bytes(cluster: &Cluster) -> usize {
         .sum()
 }
 
-/// Returns the bytes used on all disks.
 fn used_bytes(cluster: &Cluster) -> usize {
     cluster
         .nodes

@@ -8,8 +8,8 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NodeState;
 use tenfour_types::{Epoch, NodeId};
 
-/// Marks a node out and then up again, which reassigns placement group slots. Repeats until
-/// `gateway`'s cached map is older than the latest one.
+/// Marks a node out and then up again, which reassigns shard positions (placement group slots) and
+/// so creates new cluster maps. Repeats until `gateway`'s cached map is older than the latest one.
 async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
     let mut latest_epoch = Epoch(0);
     for _ in 0..20 {
@@ -35,8 +35,8 @@ async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_map_is_refreshed_transparently() {
     let cluster = Cluster::start(15, 1).await;
-    // Add a metadata replica that never responds. While the gateway is waiting for map updates from
-    // that replica, it misses the real ones.
+    // Add a metadata replica that never responds. While the gateway waits for a map update from
+    // that replica, it misses the updates from the real replica.
     let silent_replica = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = cluster.gateway_config();
     config

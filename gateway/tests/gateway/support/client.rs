@@ -181,7 +181,8 @@ impl TestRequest {
     }
 }
 
-/// Builds a POST form upload for the key `k`, with the given signing and expiration times.
+/// Builds a browser-based (POST form) upload of the object `k`, with the given signing and
+/// expiration times.
 pub fn post_form_request(
     path: &str,
     user: (&str, &str),

@@ -1,6 +1,6 @@
-//! An in-process test cluster: metadata replicas on loopback TCP, nodes that are reached over
-//! shared memory and have fault-injecting disks, and gateways. It uses only the crates' public
-//! interfaces.
+//! An in-process test cluster of metadata replicas, storage nodes and gateways. The replicas listen
+//! on loopback TCP. The nodes are reached over shared memory, and their disks can inject faults.
+//! The harness uses only the crates' public interfaces.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -26,8 +26,8 @@ use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Endpoint, Fabric, Provider};
 use tenfour_types::{BucketName, ClusterId, DiskId, Headers, NodeId, ObjectKey, StripeRow};
 
 const CLUSTER_ID: ClusterId = ClusterId(*b"pipeline cluster");
-/// Longer than any test, so that the metadata service never marks a node down, although nodes send
-/// no heartbeats by default. The tests exercise the gateway's own failure detection.
+/// Test nodes send no heartbeats by default. This timeout is longer than any test, so the metadata
+/// service still never marks a node down. Only the gateway's own failure detection is exercised.
 const NODE_DOWN_AFTER: Duration = Duration::from_secs(3600);
 
 pub fn cluster_key() -> ClusterKey {
@@ -321,7 +321,7 @@ impl Cluster {
         }
     }
 
-    /// Returns all stripe rows.
+    /// Returns the metadata rows of all stripes, from every metadata group.
     pub async fn stripes(&self) -> Vec<StripeRow> {
         let mut rows = Vec::new();
         for group in self.metadata.index_groups() {

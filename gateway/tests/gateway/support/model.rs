@@ -1,5 +1,5 @@
-//! `Model`, a minimal in-memory implementation of `Backend` for testing the gateway's front ends
-//! without a cluster.
+//! `Model`, a minimal in-memory implementation of `Backend`. Tests use it to run the gateway's HTTP
+//! and RDMA front ends without a cluster.
 
 use bytes::Bytes;
 use md5::{Digest as _, Md5};
@@ -34,9 +34,9 @@ use tenfour_types::{
 
 /// Reads of keys with this suffix fail at their last chunk.
 pub const READ_FAILS_SUFFIX: &str = ".breaks";
-/// Writes to keys with this suffix fail if any read of the request body takes longer than
-/// `SHORT_TIMEOUT`. This simulates a PUT that fails to store one stripe while it is still receiving
-/// the next.
+/// A write to a key with this suffix fails if any read of the request body takes longer than
+/// `SHORT_TIMEOUT`. This simulates a PUT that fails to store one stripe while the data for the next
+/// stripe is still arriving.
 pub const WRITE_TIMES_OUT_SUFFIX: &str = ".hasty";
 /// Aborting an upload to a key with this suffix completes the upload instead. This simulates a race
 /// in which the completion wins.
@@ -46,7 +46,8 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 #[derive(Clone, Default)]
 pub struct Model {
     state: Arc<Mutex<State>>,
-    /// The configuration that a gateway would have cached.
+    /// The snapshot of the cluster configuration that a gateway would have cached. Only a refresh
+    /// updates it.
     cached_config: Arc<Mutex<Arc<Config>>>,
     /// If set, the next write or delete takes effect, but its call never returns.
     pub hang_next_write: Arc<AtomicBool>,
@@ -56,7 +57,7 @@ pub struct Model {
     pub refresh_count: Arc<AtomicUsize>,
     /// Number of successful PUTs.
     pub put_count: Arc<AtomicUsize>,
-    /// Wraps the objects' data keys. The object data itself is stored unencrypted.
+    /// Encrypts (wraps) the objects' data keys. The object data itself is stored unencrypted.
     key_manager: Arc<KeyManager>,
     encryption: EncryptionSettings,
 }
@@ -176,7 +177,6 @@ impl State {
 }
 
 impl Model {
-    /// Creates a model with a master key.
     pub fn with_master_key(encryption: EncryptionSettings) -> Self {
         Self {
             key_manager: Arc::new(KeyManager::new(&DataKey::random())),
@@ -304,8 +304,9 @@ impl Model {
                 let existed = state.objects.remove(&(bucket, key.to_string())).is_some();
                 Ok(IndexSuccess::Deleted { existed })
             }
-            // The model keeps only the null version of each key. `conditions` holds the usual
-            // precondition, and can also test the object's size and modification time.
+            // The model has no versioning: each key has only its null version. `conditions` holds
+            // the same precondition as in `DeleteObject`, and can also test the object's size and
+            // modification time.
             IndexCommand::DeleteVersion {
                 bucket,
                 key,

@@ -150,8 +150,8 @@ pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) 
     }
 }
 
-/// Repeats `attempt` until it returns true. Use it where a timeout on a loaded machine can make the
-/// gateway take a fallback path: for example, it may relay a chunk that a node should have written
+/// Repeats `attempt` until it returns true. Use it for outcomes that a loaded machine can prevent.
+/// For example, after a timeout the gateway itself relays a chunk that a node should have written
 /// directly to the client.
 pub async fn retry_until(description: &str, mut attempt: impl AsyncFnMut() -> bool) {
     let start_time = Instant::now();
@@ -164,7 +164,7 @@ pub async fn retry_until(description: &str, mut attempt: impl AsyncFnMut() -> bo
     }
 }
 
-/// A client that speaks the wire protocol directly.
+/// A client that speaks the RDMA wire protocol directly, without the SDK.
 pub struct RawClient {
     pub domain: Domain,
     pub connection: Connection,
@@ -186,8 +186,10 @@ pub fn current_utc_date() -> String {
 }
 
 /// Connects without logging in. Returns the connection, the client's greeting and the server's
-/// greeting. Retries while the gateway is at its connection limit, because the gateway may still
-/// count connections that were just closed.
+/// greeting.
+///
+/// Retries while the gateway is at its connection limit, because the gateway may still count
+/// connections that were just closed.
 pub async fn connect_unauthenticated(
     domain: &Domain,
     endpoint: &Endpoint,

@@ -1,6 +1,8 @@
-//! Tests of S3 over RDMA, where an HTTP request carries an RDMA descriptor (a token) in
-//! `x-amz-rdma-token`. The tests in `rejected` need no RDMA device. Those in `verbs` need one, such
-//! as the device in the VM that `tools/with-rxe` starts:
+//! Tests of S3 over RDMA, where an HTTP request carries a token in `x-amz-rdma-token`. The token is
+//! an RDMA descriptor: it tells the gateway how to reach the client's memory.
+//!
+//! The tests in `rejected` need no RDMA device. Those in `verbs` need one, such as the device in
+//! the VM that `tools/with-rxe` starts:
 //!
 //! `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`
 
@@ -15,11 +17,12 @@ use hyper::StatusCode;
 
 const TOKEN_HEADER: &str = "x-amz-rdma-token";
 const REPLY_HEADER: &str = "x-amz-rdma-reply";
-/// An 81-character descriptor of a dynamically connected (DC) target, in cuObject's format.
+/// An 81-character token for a dynamically connected (DC) target, in the format of NVIDIA's
+/// cuObject library.
 const DC_TOKEN: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a4d0001";
 
-/// Returns a queue pair descriptor in the format of AMD's hipObject library.
+/// Returns a token for a queue pair, in the format of AMD's hipObject library.
 fn queue_pair_token() -> String {
     let mut gid = [0; 16];
     gid[10..].copy_from_slice(&[0xff, 0xff, 10, 77, 0, 1]);

@@ -1,6 +1,9 @@
-//! Tests of RDMA requests that the gateway rejects as invalid, declines as unsupported, or serves
-//! without using the descriptor. The backend is the in-memory reference model. A rejected request
-//! must store nothing and leave existing objects and uploads unchanged.
+//! Tests of HTTP requests that carry an RDMA token, which is a descriptor of the client's memory.
+//! The gateway rejects these requests as invalid, declines them as unsupported, or serves them
+//! without using the token. A rejected request must store nothing, and must leave existing objects
+//! and uploads unchanged.
+//!
+//! The backend is the in-memory reference model.
 
 use super::{
     DC_TOKEN, REPLY_HEADER, TOKEN_HEADER, create_photos_bucket, create_upload, queue_pair_token,
@@ -23,7 +26,8 @@ const CONTROL_PATHS: [&str; 5] = [
     "/.hipobj-rc/cancel",
 ];
 
-/// Returns well-formed descriptors that a gateway without RDMA cannot serve.
+/// Returns well-formed tokens that a gateway without RDMA cannot serve. The last one is in the
+/// `s3rdma-rc` (reliable connection) format.
 fn unservable_tokens() -> Vec<String> {
     let rc_token = format!("rc:{}:00007f12a4000000:00100000:0001a2b3", "5a".repeat(16));
     let subrange_token = format!("{DC_TOKEN}:00007f12a4000000:0000000000100000");
@@ -340,8 +344,8 @@ async fn operations_that_transfer_no_object_data_ignore_the_descriptor() {
     server.stop().await;
 }
 
-/// If a request has both a body and a descriptor, the gateway stores the body or rejects the
-/// request. The gateway never stores the contents of the RDMA buffer in place of the body.
+/// If a request has both a body and an RDMA token, the gateway either stores the body or rejects
+/// the request. It never stores the contents of the client's RDMA buffer in place of the body.
 #[tokio::test]
 async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     let server = start_server().await;
@@ -369,7 +373,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         .1,
         "InvalidRequest"
     );
-    // The body is empty, but its aws-chunked framing still conflicts with the descriptor.
+    // The body is empty, but a request with a token must not use aws-chunked framing either.
     let chunked_request = rdma_put_request("/photos/k", &rc_token);
     let chunked_request = TestRequest {
         headers: vec![(TOKEN_HEADER.into(), rc_token.clone())],
@@ -670,7 +674,7 @@ async fn invalid_control_requests_get_specific_errors() {
     server.stop().await;
 }
 
-/// With virtual-hosted addressing, the RDMA control paths are ordinary object keys.
+/// With virtual-hosted addressing, the paths that control RDMA sessions are ordinary object keys.
 #[tokio::test]
 async fn virtual_hosted_key_may_match_a_control_path() {
     let model = Model::default();

@@ -1,6 +1,10 @@
 //! Tests that transfer data with `TokenClient` over an RDMA device (not the mock NIC), and verify
-//! the data over plain HTTP. They cover both public protocols: `s3rdma-rc`, which uses a long-lived
-//! connection, and the hipObject protocol, which negotiates each transfer separately.
+//! the data over plain HTTP. Each transfer is described by a token, which is a descriptor of the
+//! client's memory.
+//!
+//! The tests cover both public protocols. `s3rdma-rc` uses a long-lived RDMA connection. The
+//! hipObject protocol negotiates each transfer separately, with a `prepare` request and a `ready`
+//! request.
 // Without the `verbs` feature, the RDMA types that these tests pass to `drop` have no destructor,
 // which would trigger this lint.
 #![allow(clippy::drop_non_drop)]
@@ -115,7 +119,7 @@ async fn wait_for_sessions_to_end(server: &ModelServer) {
     .await;
 }
 
-/// Sends a PUT whose descriptor names `size` bytes at `remote_address`, whether or not the client
+/// Sends a PUT whose token describes `size` bytes at `remote_address`, whether or not the client
 /// has exposed that memory.
 async fn put_with_descriptor(
     server: &ModelServer,
@@ -482,8 +486,10 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         let bytes = pattern(4, 2 << 20);
         let body = copy_to_registered_buffer(&client, &bytes).await;
         let mut expected_failures = 0;
-        // Test three faults: the descriptor has a wrong remote key ("key"), is longer than the
-        // granted memory ("range"), or names memory that the gateway may not read ("permission").
+        // Test three faulty tokens:
+        // - "key": the remote key is wrong.
+        // - "range": the length exceeds the exposed memory.
+        // - "permission": the gateway may not read the memory.
         for fault in ["key", "range", "permission"] {
             let connection = client.connect().await.unwrap();
             let queue_pair = connection.pair();
@@ -532,8 +538,8 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                 "{fault}"
             );
             expected_failures += 1;
-            // The failed transfer has closed the RDMA connection, so even a correct descriptor is
-            // now rejected.
+            // The failed transfer has closed the RDMA connection, so even a correct token is now
+            // rejected.
             let retry_response = put_with_descriptor(
                 &server,
                 &connection,
@@ -627,7 +633,8 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
         // A client connects, and then stays idle.
         let idle_connection = client.connect().await.unwrap();
         // A hipObject client sends the `prepare` request but never the `ready` request. The gateway
-        // must revoke the client's write access to the staging buffer, and free that buffer.
+        // must revoke the client's write access to the buffer that it allocated for the upload, and
+        // free that buffer.
         let closed_connection = client.connect().await.unwrap();
         closed_connection.pair().close();
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
@@ -655,9 +662,9 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
     .await;
 }
 
-/// Returns an unconnected local queue pair, and a description of the gateway's queue pair. The
-/// gateway has already connected its end, so the gateway's RDMA operations stall until the local
-/// end is connected too.
+/// Returns an unconnected local queue pair, and the gateway's response, which describes the
+/// gateway's queue pair. The gateway has already connected its end, so its RDMA operations stall
+/// until the local end is connected too.
 async fn open_half_connected_queue_pair(
     server: &ModelServer,
     domain: &ForeignDomain,
@@ -968,8 +975,9 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
         ] {
             assert_transfer_fails(fault).await;
         }
-        // Another user's `ready` request fails as if the session did not exist. If the owner sends
-        // a wrong cookie, the gateway ends the session before any data is written.
+        // Another user's `ready` request fails as if the session did not exist. If the session's
+        // owner sends a cookie that differs from the one in its `prepare` request, the gateway ends
+        // the session before any data is written.
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
         let other_user_request = TestRequest {
             credentials: (BOB.0.into(), BOB.1.into()),

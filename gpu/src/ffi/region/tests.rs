@@ -1,5 +1,6 @@
-//! Tests regions with the mock driver in `tests/driver/cuda.cpp`. The mock makes the process crash
-//! if the CPU accesses device memory directly.
+//! Tests `CudaRegion` (a range of an application's GPU memory) with the mock CUDA driver in
+//! `tests/driver/cuda.cpp`. The mock makes the process crash if the CPU accesses device memory
+//! directly.
 //!
 //! The mock replaces `libcuda.so` through `LD_LIBRARY_PATH`, which the dynamic loader reads only at
 //! process start. The tests therefore run in a child process.

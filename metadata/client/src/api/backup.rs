@@ -7,8 +7,8 @@
 use serde::{Deserialize, Serialize};
 use tenfour_types::{DiskId, MetaGroupId};
 
-/// Holder name of the backup lease. While that lease exists, object data that the newest metadata
-/// backup references is not deleted. Unlike other leases, it belongs to no gateway.
+/// The holder name recorded for the backup lease. That lease protects the object data that the
+/// newest metadata backup references from deletion. Unlike other leases, it belongs to no gateway.
 pub const BACKUP_LEASE_HOLDER: &str = "the newest metadata backup";
 /// Number of complete backups that are retained while the cluster feature level is below 3. Older
 /// backups are deleted from the disks.
@@ -80,8 +80,8 @@ pub struct BackupSeries {
 }
 
 impl BackupSeries {
-    /// Like [`Backups::is_obsolete`], but also protects the most recently started full backup. It
-    /// can run for hours, while incremental backups with higher numbers complete.
+    /// Like [`Backups::is_obsolete`], but also protects the most recently started full backup. A
+    /// full backup can run for hours, while incremental backups with higher numbers complete.
     pub fn is_obsolete(&self, backup_number: u64) -> bool {
         backup_number != self.full.last_started && self.backups.is_obsolete(backup_number)
     }
@@ -103,8 +103,8 @@ impl BackupSeries {
 pub struct FullBackups {
     /// Number of the most recently started full backup.
     pub last_started: u64,
-    /// The highest number of any complete backup when full backup `last_started` began. Incremental
-    /// backups based on that full backup have higher numbers.
+    /// The highest number among the backups that were complete when full backup `last_started`
+    /// began. Incremental backups based on that full backup have higher numbers.
     pub started_after: u64,
     /// Random id of the series (chain of backups) that the newest backup belongs to. An incremental
     /// backup builds only on backups of the same series. The id is 0 just after a restore, which
@@ -131,7 +131,7 @@ pub struct FullBackup {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FinishedBackup {
     pub backup: BackupInfo,
-    /// The id of the series that the backup belongs to.
+    /// Identifies the chain of backups that this backup belongs to.
     pub series: u128,
     /// `Some` for a full backup: the disks that were permanently out of service when it started.
     /// `None` for an incremental backup.

@@ -3,11 +3,14 @@
 //!
 //! Requests are authorized against buckets and users, so changing a bucket or a user increments the
 //! [`ConfigVersion`]. The change is acknowledged only after every other metadata group has
-//! committed a fence: an entry in that group's own Raft log that tells it about the change.
+//! committed a *fence*: an entry in its own Raft log that announces the change.
 //!
 //! Each metadata group's response carries that group's config version, which the gateway compares
 //! with its cached version. The gateway thus notices every change that was acknowledged before its
 //! request started, without querying group 0.
+//!
+//! There are two kinds of slot. Object keys hash to *key slots*, which are assigned to metadata
+//! groups. A *placement group slot* assigns one shard index of a placement group to a disk.
 
 #![allow(clippy::large_enum_variant)] // Responses are short-lived and never stored, so their size does not matter.
 
@@ -67,7 +70,7 @@ pub enum ClusterCommand {
     /// Poisoned (permanently failed) disks stay poisoned; the other disks are registered.
     RegisterNode {
         node: NodeId,
-        /// Fabric endpoints of the node's shard service, in order of preference.
+        /// Network endpoints of the node's shard service, in order of preference.
         endpoints: Vec<String>,
         rack: String,
         /// Disks and their weights (capacity in GiB, at least 1).
@@ -91,9 +94,9 @@ pub enum ClusterCommand {
         created_ms: u64,
     },
     /// Starts deleting a bucket. Once a metadata group has committed the resulting fence, it
-    /// rejects commits to this bucket id. The reply is [`ClusterSuccess::Closing`], which numbers
-    /// this deletion attempt (the round). If the bucket is already closing, the command joins the
-    /// current round.
+    /// rejects commits to this bucket id. The reply is [`ClusterSuccess::Closing`], with the number
+    /// of this deletion attempt. If the bucket is already closing, the reply has the number of the
+    /// attempt in progress.
     CloseBucket { bucket: BucketId },
     /// Finishes a bucket deletion: removes the bucket if every metadata group found it empty, and
     /// otherwise reopens it.
@@ -110,12 +113,12 @@ pub enum ClusterCommand {
     PutUser { user: User },
     /// Removes a user. The user's buckets are kept, and can be reassigned to another owner.
     RemoveUser { access_key: String },
-    /// Grants a lease to a gateway, and ends that gateway's earlier leases. A lease protects its
-    /// holder's uncommitted stripes and running reads from deletion, so this releases whatever a
-    /// crashed gateway left behind.
+    /// Grants a lease to a gateway. A lease protects its holder's uncommitted stripes, and the
+    /// stripes that it is reading, from deletion. The gateway's earlier leases are ended, which
+    /// releases whatever it left behind in a crash.
     GrantLease {
-        /// The gateway's name, which must be unique and stable across restarts. With an empty name
-        /// no earlier lease is ended, and the new one lasts until it is ended explicitly.
+        /// The gateway's name, which must be unique and stable across restarts. If the name is
+        /// empty, no earlier lease is ended, and the new one lasts until it is ended explicitly.
         holder: String,
     },
     /// Ends the lease of a gateway that has stopped or disappeared. Once a metadata group has
@@ -130,22 +133,24 @@ pub enum ClusterCommand {
     /// that the lost disk's placement group slots move only once.
     ReplaceDisk {
         node: NodeId,
-        /// The id of the lost disk, or of any earlier disk that the lost disk had itself replaced.
+        /// The id of the lost disk. If that disk was itself a replacement, the id of any of its
+        /// predecessors also works.
         disk: DiskId,
     },
     /// Records that `disk` now holds every shard of these placement group slots, so the slots'
-    /// previous disks are no longer needed. Repair must have checked this against a cluster map
-    /// that every metadata group had already received through a fence. Slots that have moved since
-    /// that map's epoch are skipped.
+    /// previous disks are no longer needed. The cluster map that repair used must already have
+    /// reached every metadata group through a fence. Slots that have moved since that map's epoch
+    /// are skipped.
     SlotsRepaired {
         disk: DiskId,
         /// Epoch of the map that repair used.
         epoch: Epoch,
         slots: Vec<(PlacementGroupId, ShardIndex)>,
     },
-    /// Replaces the [`StateMark`], provided that the current mark is `expected_mark`. The reply is
-    /// [`ClusterSuccess::StateMark`], with the mark that is in effect afterwards. After a restore
-    /// from an older backup, the mark must be replaced before nodes connect.
+    /// Compare-and-swaps the [`StateMark`], the id by which nodes detect that the metadata was
+    /// replaced. The reply is [`ClusterSuccess::StateMark`], with the mark that is in effect
+    /// afterwards. After a restore from an older backup, the mark must be replaced before nodes
+    /// connect.
     SetStateMark {
         /// The expected current mark; `None` if there is none yet.
         expected_mark: Option<u128>,
@@ -166,9 +171,9 @@ pub enum ClusterCommand {
     FinishBackup { backup: BackupInfo },
     /// Requests that every node verify all its shards now. The reply is [`ClusterSuccess::Scrub`].
     Scrub,
-    /// Admits nodes that registered after the placement groups were created, or cancels their
-    /// drain, so that placement group slots move to them. All the nodes are admitted in one map
-    /// epoch, so that slots move only once.
+    /// Makes nodes eligible to receive placement group slots. Applies to nodes that registered
+    /// after the placement groups were created, and to draining nodes, whose drain is cancelled.
+    /// All the nodes are admitted in one map epoch, so that slots move only once.
     AdmitNodes { nodes: Vec<NodeId> },
     /// Starts draining a node. The node keeps serving its shards until they have moved.
     DrainNode { node: NodeId },
@@ -190,8 +195,8 @@ pub enum ClusterCommand {
     /// Rejected while any placement group slot is on the node or still moving off it. Undone by
     /// `AdmitNodes`.
     CloseNodeToWrites { node: NodeId },
-    /// Limits the rate of rebalancing, that is, of placement group slot moves that are not caused
-    /// by data loss.
+    /// Limits the rate of rebalancing. Rebalancing means placement group slot moves that are not
+    /// caused by data loss.
     SetRebalanceRate { rate: RebalanceRate },
     /// Like `CreateBucket`, with initial settings.
     CreateBucketWithSettings {
@@ -221,8 +226,8 @@ pub enum ClusterCommand {
     DistributeQuota {
         bucket: BucketId,
         quota: Quota,
-        /// Revision of the distribution from which the new shares were computed, as reported by the
-        /// metadata groups.
+        /// Revision of the current shares, as reported by the metadata groups. The new shares were
+        /// computed from that revision.
         revision: u64,
         /// Each metadata group's share. A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
@@ -263,7 +268,7 @@ pub enum ClusterCommand {
     },
     /// Like `StartBackup`, for a full backup, which may take hours while other backups complete.
     StartFullBackup { last_known_number: u64 },
-    /// Like `FinishBackup`, for a full or incremental backup of a series.
+    /// Like `FinishBackup`, from feature level 3 on, where a backup is either full or incremental.
     FinishSeriesBackup(FinishedBackup),
     /// Starts moving a metadata group between replicas: the new replica becomes a learner, and then
     /// replaces the old one as a voter. From the first move on, group 0 tracks which replicas host
@@ -365,7 +370,7 @@ pub struct User {
     pub display_name: String,
     /// Requests of a disabled user are rejected.
     pub enabled: bool,
-    /// Whether this is a root user, who may do everything in every bucket.
+    /// Whether this is a root user, who has all permissions on all buckets.
     pub root: bool,
 }
 
@@ -398,7 +403,7 @@ pub enum ClusterQuery {
     Level,
     /// The backups of the metadata.
     Backups,
-    /// The rebalancing rate.
+    /// The rebalancing rate: its limits and its observed value.
     Rebalancing,
     /// Whether a lease still exists. The lease's holder sends this query every few seconds, which
     /// also counts as the holder's heartbeat.
@@ -555,8 +560,8 @@ pub struct ClusterStatus {
     /// How long a node may send no heartbeats before the leader marks it out; 0 means never. `None`
     /// if the leader runs an older release.
     pub node_out_after_ms: Option<u64>,
-    /// For each gateway whose clients hold objects open, its handle counts and limits, by gateway
-    /// name.
+    /// Open object handles and their limits, by gateway name. Lists only gateways whose clients
+    /// hold objects open.
     pub handles: BTreeMap<String, HandleUsage>,
 }
 
@@ -586,7 +591,7 @@ pub struct Heartbeat {
     pub node: NodeId,
     /// Epoch of the node's map.
     pub epoch: Epoch,
-    /// Disks that the node has taken out of service.
+    /// Disks that the node has taken out of service permanently.
     pub poisoned_disks: Vec<DiskId>,
     pub repair: RepairProgress,
     pub gc: GcProgress,

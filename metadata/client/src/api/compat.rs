@@ -91,9 +91,14 @@ mod tests {
     const LEVEL_1_HEARTBEAT_BYTES: &[u8] = &[7, 0xac, 2, 1, 3, 1, 2, 3, 4, 5];
     /// Epoch 300.
     const LEVEL_1_HEARTBEAT_RESPONSE_BYTES: &[u8] = &[0xac, 2];
-    /// The `Status` variant, cluster id, epoch 300 with an empty map, a lease and its holder, a
-    /// metadata group with pending fences, a node's time since its last heartbeat, a suspected
-    /// node, and `REPAIR_PROGRESS`.
+    /// The encoded fields, in order:
+    /// - the `Status` variant tag and the cluster id;
+    /// - an empty map at epoch 300;
+    /// - a lease and its holder;
+    /// - a metadata group that has pending fences;
+    /// - the time since a node's last heartbeat;
+    /// - a suspected node;
+    /// - `REPAIR_PROGRESS`.
     const LEVEL_1_STATUS_BYTES: &[u8] = &[
         2, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 0xac, 2, 0, 0, 0, 1, 1, 2, b'g', b'w',
         1, 1, 1, 7, 30, 1, 7, 1, 7, 1, 2, 3, 4, 5,

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::fmt;
 use tenfour_types::limits::{DIGEST_BYTES, MESSAGE_BYTES_MAX};
 
-/// Size of the chunks of the new bytes that are looked up in the old bytes. Shorter matches are
+/// Length of the windows of the new bytes that are looked up in the old bytes. Shorter matches are
 /// sent as literals.
 const WINDOW_BYTES: usize = 32;
 
@@ -46,8 +46,8 @@ impl Delta {
             .map(|(window_index, window)| (window, window_index * WINDOW_BYTES))
             .collect();
         let (mut ops, mut pending_literal) = (Vec::new(), Vec::new());
-        // `expected_offset` is the position in `old` that is tried first for the next bytes of
-        // `new`. They match there unless bytes were inserted or removed.
+        // `expected_offset` is the position in `old` at which the next bytes of `new` are most
+        // likely to match. It is tried first, and is right unless bytes were inserted or removed.
         let (mut remaining_new, mut expected_offset) = (new, 0);
         while let Some((first_byte, tail)) = remaining_new.split_first() {
             let match_offset: Option<usize> =

@@ -1,5 +1,6 @@
-//! Gateway reports on handles. A handle is an object version that a client holds open for reading.
-//! Like heartbeats, the reports are kept only in the memory of the leader of group 0.
+//! Reports from gateways about open handles. A handle is an object version that a client holds open
+//! for reading. Like heartbeats, the reports are not persisted: only the leader of metadata group 0
+//! keeps them, in memory.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,8 @@ pub struct HandleUsage {
     pub handles: u64,
     /// Total size of the objects that the handles keep readable.
     pub pinned_bytes: u64,
-    /// Memory used by the in-memory object copies that clients read directly with RDMA READ.
+    /// Memory used by objects that the gateway has loaded, so that clients can fetch them with RDMA
+    /// READ.
     pub loaded_bytes: u64,
     pub loaded_bytes_max: u64,
     pub handles_per_user_max: u64,

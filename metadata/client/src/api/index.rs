@@ -4,6 +4,9 @@
 //!
 //! - A fence is a numbered change in group 0 (the cluster configuration group) that every other
 //!   metadata group also commits, in order.
+//! - A lease is a gateway's session with the metadata service. Replies to commands sent under a
+//!   lease are stored, so that retransmissions are not applied twice.
+//! - Object keys hash to key slots, which are assigned to metadata groups.
 //! - A placement group has one slot per shard index. The disk assigned to that slot is the shard's
 //!   home.
 //! - An override records that a shard is stored on a disk other than its home.
@@ -81,14 +84,15 @@ pub enum IndexCommand {
         bucket: BucketId,
         key: ObjectKey,
         upload: UploadId,
-        /// The part; `part.version` must equal this command's id.
+        /// The part, which must carry this command's id.
         part: Part,
         /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
     },
-    /// Completes an upload. The manifest's body lists parts by number and by the id of the command
-    /// that stored them, and none of them may have been replaced since. The upload's other parts
-    /// are released. A repeated completion returns the same reply as the original one.
+    /// Completes an upload. The manifest's body lists each part by its number and by the id of the
+    /// command that stored it. The command is rejected if a listed part has been replaced since.
+    /// The upload's other parts are released. A repeated completion returns the same reply as the
+    /// original one.
     CompleteUpload {
         bucket: BucketId,
         key: ObjectKey,
@@ -143,8 +147,7 @@ pub enum IndexCommand {
         bucket: BucketId,
         key: ObjectKey,
         precondition: Precondition,
-        /// The manifest; `manifest.version` must equal this command's id (`new_version` is a
-        /// different field).
+        /// `manifest.version` must equal this command's id. It is not the S3 version id.
         manifest: Manifest,
         /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
@@ -156,8 +159,7 @@ pub enum IndexCommand {
         key: ObjectKey,
         upload: UploadId,
         precondition: Precondition,
-        /// The manifest; `manifest.version` must equal this command's id (`new_version` is a
-        /// different field).
+        /// `manifest.version` must equal this command's id. It is not the S3 version id.
         manifest: Manifest,
         new_version: NewVersion,
     },
@@ -241,9 +243,9 @@ pub enum IndexCommand {
         version: VersionRef,
         copy: EncryptedCopy,
     },
-    /// Adds the next batch of stripe rows to the [`ShapeCounts`]. Later changes to a counted row
-    /// update the counts. Gateways send this command only in small clusters. It has no lease, so
-    /// its reply is not recorded.
+    /// Adds the next batch of stripe rows to the [`ShapeCounts`], which count stripes by their
+    /// number of data shards. Later changes to a counted row update the counts. Gateways send this
+    /// command only in small clusters. They send it without a lease, so its reply is not recorded.
     CountShapes { limit: u32 },
     /// Replaces the data of a version, or of one of its parts, with a copy in new stripes. Nothing
     /// else changes.
@@ -269,7 +271,8 @@ pub enum IndexCommand {
         /// All attributes, including the version id and the delete-marker flag.
         attributes: Attributes,
     },
-    /// Like `DeleteVersion` without a version: adds a delete marker, and queues it for replication.
+    /// Adds a delete marker, as `DeleteVersion` does if no version is named, and queues the marker
+    /// for replication.
     AddReplicatedMarker {
         bucket: BucketId,
         key: ObjectKey,
@@ -293,11 +296,12 @@ pub enum IndexCommand {
         is_deferred: bool,
     },
     /// Removes the progress record of an ended import, and a batch of its tombstones. Returns
-    /// `Deleted`, with `existed` set if any tombstones were removed. The gateway sends it without a
-    /// lease; it is still rejected if its config version is stale.
+    /// `Deleted`, with `existed` set if any tombstones were removed. The gateway sends this command
+    /// without a lease, but the command's config version is still checked.
     ClearImport { bucket: BucketId },
-    /// Records an import's progress. Ignored if this scan pass has finished, or a later pass is
-    /// already recorded. The gateway sends it without a lease.
+    /// Records an import's progress. Ignored if the reported pass over the source is already
+    /// recorded as finished, or if a later pass is recorded. The gateway sends this command without
+    /// a lease.
     RecordImport {
         bucket: BucketId,
         progress: Box<ImportProgress>,
@@ -352,9 +356,10 @@ pub enum Fence {
     /// Buckets or users changed. Commands authorized under an earlier config version must be
     /// authorized again.
     Config(ConfigVersion),
-    /// Announces a new map epoch. The epoch's placement group slot moves precede this fence, in
-    /// `Moves` fences. A stripe that was written under an earlier epoch can still be committed
-    /// after this fence. It then gets an override for each shard whose slot has moved.
+    /// Announces a new cluster map epoch. The epoch's placement group slot moves precede this
+    /// fence, in `Moves` fences. A stripe that was written under an earlier epoch can still be
+    /// committed after this fence. Such a stripe gets an override for each shard whose slot has
+    /// moved.
     Epoch(Epoch),
     /// A batch of an epoch's slot moves. The epoch's `Epoch` fence follows the last batch.
     Moves {
@@ -444,7 +449,8 @@ pub struct Watermark {
     /// Every stripe written under the lease with a counter below this value is committed or
     /// abandoned.
     pub stripes_below: u64,
-    /// All of the gateway's reads that used metadata from below this Raft log index have finished.
+    /// The gateway has finished every read whose metadata was looked up at a Raft log index below
+    /// this one.
     pub reads_below: u64,
 }
 
@@ -459,7 +465,7 @@ pub enum Precondition {
     Match(Vec<ETag>),
     /// `If-Match: *`: the object must exist.
     Present,
-    /// The object must be the one that this command created (see `Manifest::version`).
+    /// The object must have been created by the command with this id (see `Manifest::version`).
     Version(CommandId),
 }
 
@@ -523,7 +529,8 @@ pub struct Part {
 /// A linearizable read of one of metadata groups 1..n.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexQuery {
-    /// An object's manifest, and the segments of a byte range.
+    /// An object's manifest, and the segments of a byte range. A segment is a contiguous range of
+    /// the object that is stored in one stripe.
     Object {
         bucket: BucketId,
         key: ObjectKey,
@@ -613,7 +620,6 @@ pub enum IndexQuery {
         key: ObjectKey,
         /// The command that created the version.
         version: CommandId,
-        /// The S3 version id.
         id: VersionId,
         /// A half-open byte range.
         range: (u64, u64),
@@ -622,7 +628,8 @@ pub enum IndexQuery {
     Versions(VersionsRequest),
     /// The cluster time, as known to this group.
     Time,
-    /// The oldest pending events for an event target, and the backlogs of all event targets.
+    /// The oldest pending events for one notification target, and the backlogs of all notification
+    /// targets.
     Events { target: String, limit: u32 },
     /// A page of a completed multipart object's parts, with the part numbers that the client gave
     /// them.
@@ -631,7 +638,6 @@ pub enum IndexQuery {
         key: ObjectKey,
         /// The command that created the version.
         version: CommandId,
-        /// The S3 version id.
         id: VersionId,
         after: u32,
         limit: u32,
@@ -640,7 +646,8 @@ pub enum IndexQuery {
     Lifecycle,
     /// This group's usage for the first [`USAGE_BUCKETS_MAX`] of these buckets, in order.
     Usage { buckets: Vec<BucketId> },
-    /// Small objects that are worth repacking.
+    /// Small objects that are worth repacking, that is, rewriting into stripes that they share with
+    /// other objects.
     Repackable {
         /// Resume the scan after this row key.
         after: Option<Vec<u8>>,

@@ -36,8 +36,8 @@ use tenfour_types::{CommandId, ConfigVersion};
 /// A command with an id, so that it is applied only once, however often it is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Envelope<C> {
-    /// The metadata group stores its reply under this id, for retransmissions. It discards the
-    /// reply once the sender acknowledges it, by publishing a watermark past this id.
+    /// The metadata group stores its reply under this id, for retransmissions. The reply is
+    /// discarded once the sender reports that all its commands up to this id have finished.
     pub id: CommandId,
     /// The config version under which the sender authorized the command. A metadata group that has
     /// committed a later config version rejects the command with [`IndexRejection::StaleConfig`],

@@ -34,10 +34,10 @@ pub struct GcProgress {
     /// copies are kept.
     pub copies_unknown: u64,
     /// Number of disks on which garbage collection is suspended, because the metadata may have been
-    /// restored or reinitialised: the state mark stored on the disk differs from the metadata
-    /// service's.
+    /// restored or reinitialised. The node detects this by comparing the `StateMark` stored on the
+    /// disk with the metadata service's.
     pub disks_suspended: u32,
-    /// Bytes of tombstoned copies whose space has not been reclaimed yet.
+    /// Bytes of tombstoned shard copies whose space has not been reclaimed yet.
     pub bytes_dead: u64,
     /// Bytes moved by compaction.
     pub bytes_moved: u64,
@@ -61,9 +61,9 @@ pub struct ScrubProgress {
     pub ended_seconds_ago: Option<u64>,
     /// Shards found intact since the node started.
     pub intact: u64,
-    /// Copies found damaged since the node started.
+    /// Shards found damaged since the node started.
     pub damaged: u64,
-    /// Copies that the disk could not read.
+    /// Shards that the disk could not read.
     pub unreadable: u64,
     /// Shards that should be on this node according to the metadata, but were not found.
     pub missing: u64,

@@ -1,11 +1,12 @@
 //! Finds the backups needed to restore a point in time: a full backup, and the incremental backups
 //! on top of it.
 //!
-//! For each metadata group except group 0, an incremental backup holds the latest value of every
-//! row that changed between a base log index and the backup's own log index. It can therefore be
-//! applied on top of any backup of the same series whose snapshots lie in those ranges. That is
-//! usually its parent, but may be a full backup that was still being written when the incremental
-//! one was taken.
+//! For each metadata group except group 0, an incremental backup covers a range of Raft log
+//! indexes, from a base index to the backup's own index. It holds the latest value of every row
+//! that changed in that range. It can therefore be applied on top of any backup of the same series
+//! whose snapshots lie within those ranges. (Each restore starts a new series.) Usually that is its
+//! parent, the backup that supplied the base indexes. It can also be a full backup that was still
+//! being written when the incremental one was taken.
 //!
 //! The chain with the fewest bytes is chosen. If a backup is missing or damaged, another chain may
 //! bypass it.

@@ -1,14 +1,16 @@
 //! Metadata backups: their stripe ids, catalogue and encryption.
 //!
-//! A backup is one snapshot of every Raft group, split into chunks. Each chunk is stored as a
-//! regular stripe, and all have the same shape (number of data shards). A backup must be
-//! discoverable without any metadata, so no table references its stripes. Instead, their stripe ids
-//! hold a reserved metadata group ([`MetaGroupId::BACKUPS`]), the backup number in the `lease`
-//! field, and the chunk number in the `counter` field.
+//! A backup consists of one snapshot of every Raft group, and is split into chunks. Each chunk is
+//! stored as a regular stripe. All chunks of a backup have the same shape (number of data shards).
+//!
+//! A backup must be discoverable without any metadata, so no table references its stripes. Instead,
+//! the stripe ids identify the backup. They hold a reserved metadata group
+//! ([`MetaGroupId::BACKUPS`]), the backup number in the `lease` field, and the chunk number in the
+//! `counter` field.
 //!
 //! Chunk 0 is the catalogue. It is written last, so a backup without a catalogue is incomplete. A
-//! [`Backup`] is either full, or incremental and restored on top of others ([`SmallestChains`]). See
-//! `docs/adr/0009-metadata-backup.md` for the reasons.
+//! [`Backup`] is either full or incremental. An incremental backup is restored on top of earlier
+//! ones ([`SmallestChains`]). See `docs/adr/0009-metadata-backup.md` for the reasons.
 //!
 //! This module does no I/O: gateways write the stripes, and the restore reads them from the disks.
 

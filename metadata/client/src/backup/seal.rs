@@ -65,8 +65,8 @@ impl Sealer {
         }
     }
 
-    /// Encrypts a chunk for `stripe`. Call this only once per stripe, because the stripe's counter
-    /// is the nonce.
+    /// Encrypts a chunk that will be stored under the given stripe id. Call this only once per
+    /// stripe id, because the id's `counter` field is the nonce.
     pub fn seal(&self, stripe: StripeId, content: &[u8]) -> Result<Vec<u8>, SealError> {
         if content.len() > CHUNK_BYTES_MAX {
             return Err(SealError::TooLong);
@@ -88,7 +88,7 @@ impl Sealer {
     }
 }
 
-/// Decrypts the chunk stored as `stripe`, ignoring trailing padding.
+/// Decrypts the chunk that was stored under the given stripe id. Trailing padding is ignored.
 pub fn open(
     key: &ClusterKey,
     cluster: ClusterId,

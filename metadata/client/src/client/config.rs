@@ -1,5 +1,5 @@
-//! Refreshes the client's cached config. The cached config always reflects exactly one config
-//! version, never a mix of several.
+//! Refreshes the client's cached config: the cluster's buckets, users and settings. The cached
+//! config always reflects exactly one config version, never a mix of several.
 
 use crate::api::cluster::{ConfigBatch, ConfigEntry};
 use crate::api::{ClusterQuery, ClusterResponse, Config, Delta};
@@ -14,8 +14,8 @@ use tenfour_types::limits::CONFIG_LOG_VERSIONS;
 pub enum ConfigScope {
     /// Buckets, users, their settings, and the assignment of key slots to metadata groups.
     Full,
-    /// Only the config version and the assignment of key slots, which suffice to route requests.
-    /// Buckets and users may be missing.
+    /// Only the config version and the assignment of key slots (hash partitions of the object keys)
+    /// to metadata groups. These suffice to route requests. Buckets and users may be missing.
     RoutingOnly,
 }
 
@@ -77,8 +77,8 @@ impl Metadata {
         self.config()
     }
 
-    /// Fetches and applies all changes after the version of `config`. Returns `None` if the config
-    /// change log no longer goes back to that version, or if `config` was never loaded.
+    /// Fetches and applies all changes after the version of `config`. Returns `None` if the
+    /// metadata service no longer has changes that old, or if `config` was never loaded.
     async fn apply_newer_changes(
         &self,
         mut config: Config,

@@ -1,18 +1,20 @@
 //! Exports a consistent snapshot of all Raft groups, in chunks. *Freezing* a group makes one of its
 //! replicas keep a point-in-time snapshot of it; the group keeps serving requests.
 //!
-//! **Why the snapshot is consistent.** The groups are linked only by fences: numbered changes in
-//! group 0 (the cluster configuration group), which every other metadata group commits in order.
-//! Groups 1..n are frozen first, then group 0. The last fence number that a group has committed
-//! never exceeds the last one that group 0 has issued, and both numbers only increase. So if the
-//! two numbers are equal, no fence was issued or committed between the two freezes, and the two
-//! snapshots agree. If the numbers differ for any group (because a process joined or left, or a
-//! bucket changed), all groups are frozen again.
+//! **Why the snapshot is consistent.** The groups are linked only by fences. A fence is a numbered
+//! change in group 0 (the cluster configuration group), which every other metadata group commits in
+//! order.
+//!
+//! Groups 1..n are frozen first, then group 0. Each snapshot records the number of its last fence.
+//! A group's number never exceeds that of group 0, and both only increase. So if the two are equal,
+//! no fence was issued or committed between the two freezes, and the two snapshots agree. If they
+//! differ for any group (because a process joined or left, or a bucket changed), all groups are
+//! frozen again.
 //!
 //! Groups 1..n need not be frozen at the same time, because each object is described entirely by
-//! one group: they share no keys, and if two groups share a stripe after a split, each has its own
-//! row for it. An object written between two freezes is therefore either completely in the snapshot
-//! or absent.
+//! one group. The groups share no keys. If two groups share a stripe after a split, each has its
+//! own row for it. An object written between two freezes is therefore either completely in the
+//! snapshot or absent.
 
 use crate::api::IndexQuery;
 use crate::client::{Metadata, MetadataError, invalid_response};

@@ -27,8 +27,8 @@ const POLL_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(250), Duration::from_secs(2));
 /// The maximum random delay between polls is this value times the number of nodes, up to
 /// `JITTER_MAX`. When many nodes start, each registration creates a new map epoch. Without a delay,
-/// every client would fetch every epoch separately, which costs a thousand queries per epoch in a
-/// large cluster.
+/// every client would fetch every epoch separately. In a large cluster, that costs a thousand
+/// queries per epoch.
 const JITTER_PER_NODE: Duration = Duration::from_micros(500);
 const JITTER_MAX: Duration = Duration::from_millis(500);
 /// Approximate interval at which the map is read even if no poll reports a change.

@@ -1,8 +1,9 @@
-//! Routes requests to metadata groups 1..n, including during a split.
+//! Routes requests to metadata groups 1..n, including during a split, which moves half of a group's
+//! keys to a new group.
 //!
-//! Each response carries the config version of the last split that its group knows of (the split
-//! version). If it differs from this client's split version, a request for a single key is resent
-//! to the group that now owns the key.
+//! Each response carries a *split version*: the config version of the last split that the
+//! responding group knows of. If it differs from this client's split version, a request for a
+//! single key is resent to the group that now owns the key.
 //!
 //! A group-wide response (such as a listing) is valid only if the client's and the group's split
 //! versions match. Otherwise, rows moved by the split could be missed or seen twice. A scan over
@@ -10,8 +11,9 @@
 //! change during the scan.
 //!
 //! A stripe's id names the group that the stripe was written for, but after splits the stripe's
-//! objects may belong to several groups. Stripe state queries and repair's override updates
-//! therefore go to the original group and to all groups split from it.
+//! objects may belong to several groups. Two kinds of request therefore go to the original group
+//! and to all groups split from it: stripe state queries, and repair's updates of shard locations
+//! (overrides).
 
 use crate::api::index::replication::QueueChange;
 use crate::api::index::{StripeState, VersionedIndexResponse, VersionsRequest};
@@ -92,9 +94,9 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
     }
 }
 
-/// Returns the cluster feature level that a command needs. A command that names a version id from
-/// another store needs a higher level than its variant does, and an S3 client can send such an id
-/// at any level.
+/// Returns the cluster feature level that a command needs. The level normally depends only on the
+/// command's variant. It is higher if the command names a version id that was imported from another
+/// store. An S3 client can send such an id at any feature level.
 fn required_level_for_command(command: &IndexCommand) -> Level {
     match command {
         IndexCommand::DeleteVersion {

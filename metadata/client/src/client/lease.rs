@@ -1,8 +1,10 @@
-//! A gateway's lease. The lease assigns sequence numbers to the gateway's commands and stripes, and
-//! tracks which of them are undecided (have no known outcome yet). Each command, stripe or read in
-//! progress is represented by a ticket. The lease periodically sends each metadata group a
-//! watermark: the command number, stripe number and Raft log index below which all of its commands,
-//! stripes and reads have finished. The group can then free data that they no longer need.
+//! A gateway's lease: its session with the metadata service. The lease assigns sequence numbers to
+//! the gateway's commands and stripes, and tracks which of them are undecided (have no known
+//! outcome yet). Each command, stripe or read in progress is represented by a ticket.
+//!
+//! The lease periodically sends each metadata group a *watermark*. The watermark consists of a
+//! command number, a stripe number and a Raft log index. All of the lease's commands, stripes and
+//! reads below those values have finished, so the group can free the data that they needed.
 //!
 //! Invariant: a watermark never passes an undecided command or stripe, or a read in progress. A
 //! ticket that is dropped undecided therefore holds the watermark back until the lease ends. A
@@ -31,9 +33,8 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, St
 use tickets::StripeTicketState;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of publish intervals between two checks of whether an idle lease should publish its read
-/// floor. The read floor is the lowest Raft log index whose data one of the lease's reads may still
-/// use.
+/// An idle lease checks once in this many publish intervals whether to publish its *read floor*.
+/// The read floor is the lowest Raft log index whose data the lease's reads may still use.
 const INTERVALS_PER_IDLE_CHECK: u64 = 10;
 /// An idle lease publishes only if its read floor has advanced by this many log entries, or if the
 /// published floor prevents a group from freeing overwritten or deleted data.
@@ -61,8 +62,8 @@ struct LeaseInner {
 #[derive(Default)]
 struct LeaseState {
     commands: SequenceTracker,
-    /// Stripe numbers. All groups share one sequence, because after a split a stripe may be
-    /// committed in a group other than the one named in its id.
+    /// All metadata groups share one sequence. After a split, a stripe may be committed in a group
+    /// other than the one named in its id.
     stripes: SequenceTracker,
     /// Reads in progress, numbered in the order in which they started.
     reads: SequenceTracker,
@@ -89,11 +90,11 @@ enum PublishReason {
 
 #[derive(Default)]
 struct GroupState {
-    /// Number of the first read that started after this lease learned of the group. If the group
-    /// was created by a split, earlier reads queried its parent, but may still depend on data that
-    /// now belongs to this group.
+    /// Sequence number of the first read that started after this lease learned of the group. If the
+    /// group was created by a split, earlier reads queried its parent. Those reads may still depend
+    /// on data that now belongs to this group.
     first_read_number: u64,
-    /// Number of reads in progress, keyed by the Raft log index whose state they read.
+    /// Number of reads in progress at each Raft log index.
     read_counts: BTreeMap<u64, usize>,
     /// The highest log index seen in this group's responses.
     highest_applied_index: u64,
@@ -383,8 +384,9 @@ impl LeaseInner {
 
     /// Resends the same watermark while the group has more data to free, up to
     /// `RELEASE_BATCHES_MAX` times. The watermark is not advanced, because a reader must have a
-    /// whole publish interval to acquire a ticket after it receives its response. After each batch,
-    /// this function sleeps for as long as the batch took, which leaves the group time for other
+    /// whole publish interval to acquire a ticket after it receives its response.
+    ///
+    /// After each batch, sleeps for as long as the batch took. This leaves the group time for other
     /// work.
     async fn drain_releases(
         &self,

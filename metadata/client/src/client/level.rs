@@ -21,7 +21,7 @@ impl Metadata {
     }
 
     /// Fetches the cluster's feature level and the processes that prevent raising it, and updates
-    /// the cached level. Replicas that predate feature levels count as level 1.
+    /// the cached level. If a replica predates feature levels, reports level 1.
     pub async fn refresh_level(&self) -> Result<LevelStatus, MetadataError> {
         match self
             .cluster_query_without_level_check(ClusterQuery::Level)

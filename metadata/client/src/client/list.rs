@@ -85,8 +85,9 @@ impl Entry for VersionListEntry {
     }
 }
 
-/// Merges sorted pages, each with its truncation flag, and deduplicates common prefixes. All
-/// versions of a key come from one group, so their order is preserved.
+/// Merges sorted pages and deduplicates common prefixes. The `bool` of each page, and of the
+/// result, says whether more entries follow. All versions of a key come from one metadata group, so
+/// their order is preserved.
 fn merge_pages<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     // A group with a truncated page may have more entries after that page's last key. Cut the
     // merged list off at the smallest such key.

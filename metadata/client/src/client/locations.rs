@@ -27,9 +27,11 @@ impl Metadata {
         }
     }
 
-    /// Adds a replica as a learner of group 0 only. The replica votes in no group until groups are
-    /// moved to it. The replica must be running with an empty directory and an unused id. Also
-    /// enables automatic group moves, unless an operator has already enabled or disabled them.
+    /// Adds a replica as a learner of group 0 (the cluster configuration group) only. The replica
+    /// votes in no group until groups are moved to it. The replica must be running with an empty
+    /// directory and an unused id.
+    ///
+    /// Also enables automatic group moves, unless an operator has already enabled or disabled them.
     /// Idempotent.
     pub async fn add_non_voting_replica(
         &self,

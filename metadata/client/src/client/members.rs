@@ -33,8 +33,8 @@ pub struct FlushWait {
 }
 
 impl Metadata {
-    /// Fetches the status of all known replicas concurrently. A voter that lags behind its leader
-    /// is given up to a second to reach the leader's reported applied index.
+    /// Fetches the status of all known replicas concurrently. Waits up to a second for each lagging
+    /// voter to reach the applied index that its leader reported.
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
         let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
         let initial_links = self.shared.router.links();
@@ -219,8 +219,9 @@ impl Metadata {
         Ok(())
     }
 
-    /// Promotes a learner to voter and removes another replica, in one membership change per group.
-    /// Once this returns, the removed replica can be shut down. Idempotent.
+    /// Promotes a learner to voter and removes another replica, in every metadata group. Each group
+    /// does both in a single membership change. Once this returns, the removed replica can be shut
+    /// down. Idempotent.
     pub async fn change_voters(
         &self,
         added_voter: Option<u64>,
@@ -279,9 +280,11 @@ impl Metadata {
     }
 
     /// Returns the group with the next higher id, for applying a membership change to every group
-    /// in turn. If `group` is the last known group, this function refreshes the config first,
-    /// because a concurrent split may have created another group with the old members. Groups
-    /// created after that refresh inherit the new members.
+    /// in turn.
+    ///
+    /// If `group` is the last known group, refreshes the config first: a concurrent split may have
+    /// created another group, which still has the old members. Groups created after that refresh
+    /// inherit the new members.
     pub(super) async fn next_group_after(
         &self,
         group: MetaGroupId,
@@ -320,9 +323,10 @@ impl Metadata {
 /// load every follower is a few entries behind; only a follower that stays behind is unfit to take
 /// over as leader.
 ///
-/// Polls until the deadline, or until the replica's applied index reaches the leader's reported
-/// applied index in every group where the replica votes. A lagging replica is polled at least once.
-/// Updates the last log index and applied index of the lagging groups in `replica_status`.
+/// `leader_progress` holds each group's voters and its leader's applied index. This function polls
+/// until the replica has reached that index in every group where it votes, or until the deadline. A
+/// lagging replica is polled at least once. The last log index and applied index of the lagging
+/// groups are updated in `replica_status`.
 async fn wait_for_catch_up(
     replica_link: &Link,
     replica_status: &mut ReplicaStatus,

@@ -1,10 +1,10 @@
 //! The metadata client, which finds Raft leaders, reconnects, and retransmits commands with their
 //! original command id.
 //!
-//! The client caches the cluster map and config, each with a version. A linearizable response
-//! carries the version that the server used, so that a stale cache can be detected. A command whose
-//! outcome is unknown at the deadline is reported as [`MetadataError::OutcomeUnknown`], never as
-//! failed.
+//! The client caches the cluster map and the config (buckets and users), each with a version. A
+//! linearizable response carries the version that the server used, so that a stale cache can be
+//! detected. A command whose outcome is unknown at the deadline is reported as
+//! [`MetadataError::OutcomeUnknown`], never as failed.
 
 mod config;
 mod export;
@@ -241,18 +241,18 @@ impl Metadata {
         self.shared.config.load_full()
     }
 
-    /// Sends a command to group 0 (the cluster configuration group). If the other metadata groups
-    /// must know of the change, it is forwarded to them as fence commands, and this returns once
-    /// they have all committed those. If the leader fails, the command is retransmitted under the
-    /// same random id, so it is applied only once.
+    /// Sends a command to group 0 (the cluster configuration group). If the change concerns the
+    /// other metadata groups, group 0 forwards it to them, and this returns once they have all
+    /// committed it. If the leader fails, the command is retransmitted under the same random id, so
+    /// it is applied only once.
     pub async fn cluster_command(
         &self,
         command: ClusterCommand,
     ) -> Result<ClusterReply, MetadataError> {
         self.require_level(CLUSTER_COMMAND_COUNTS.level_of(&command))
             .await?;
-        // Reject an oversized bucket configuration document here: one that does not fit into a Raft
-        // entry would never reach the state machine's own size check.
+        // Reject an oversized bucket settings document here. The state machine checks the size too,
+        // but a document that does not fit into a Raft entry would never reach it.
         if let ClusterCommand::ChangeBucket {
             change: BucketChange::Document {
                 text: Some(text), ..

@@ -6,7 +6,7 @@ use crate::client::{Metadata, MetadataError, invalid_response};
 use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId};
 
 impl Metadata {
-    /// Returns the backlog of each bucket that has a queue in `group`.
+    /// Returns the replication backlog of each bucket that has a queue in `group`.
     pub async fn replication_backlogs(
         &self,
         group: MetaGroupId,

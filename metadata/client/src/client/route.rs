@@ -1,8 +1,11 @@
-//! Finds each group's leader, and routes requests to it.
+//! Finds each metadata group's leader, and routes requests to it.
 //!
 //! The replica that last responded for a group is tried first. A follower redirects to the leader,
 //! and a replica that is silent for [`ATTEMPT_TIMEOUT`] is skipped. Every retry of a command sends
 //! the same bytes, so that the service can recognize duplicates and apply the command only once.
+//!
+//! A *link* is a connection to one replica that reconnects on demand. A *position* is an index into
+//! the router's list of links.
 
 use crate::client::{MetadataConfig, MetadataError};
 use crate::net::{
@@ -33,8 +36,8 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration
 /// Default limit on the number of learned addresses. A learned address was reported by a replica
 /// rather than configured.
 const LEARNED_ADDRESSES_MAX: usize = 16;
-/// The higher limit that applies while every learned address has an open connection: a connected
-/// replica may lead a group, and should not be evicted.
+/// Replaces `LEARNED_ADDRESSES_MAX` while every learned address has an open connection. A connected
+/// replica may lead a group, so its address should not be evicted.
 const CONNECTED_ADDRESSES_MAX: usize = 128;
 /// Leaders are cached only for groups whose id is below this number.
 const CACHED_LEADERS_MAX: usize = 128;
@@ -46,8 +49,8 @@ pub(super) struct Router {
     configured_address_count: usize,
     /// Current limit on learned addresses.
     learned_addresses_max: AtomicUsize,
-    /// Index, counted from the first learned address in `links`, at which the search for an address
-    /// to evict starts. Points approximately at the oldest one.
+    /// Where the search for an address to evict starts, as an index among the learned addresses. It
+    /// points approximately at the oldest one.
     eviction_cursor: AtomicUsize,
     /// For each group id, the index in `links` of the group's likely leader.
     leader_positions: Vec<AtomicUsize>,
@@ -354,8 +357,7 @@ impl Router {
         self.configured_address_count + position
     }
 
-    /// Creates a separate link (a reconnecting connection) to the replica at `address`, without
-    /// adding it to `links`.
+    /// Creates a separate link to the replica at `address`, without adding it to `links`.
     pub(super) fn new_link_to(&self, address: &HostPort) -> Link {
         Link::new(
             address.clone(),

@@ -124,8 +124,11 @@ impl MetadataStatus {
 
     /// Returns two counts: the group's voters that are up to date, and those that respond but lag.
     ///
-    /// A voter lags if it has not applied every entry that the leader had applied, is more than
-    /// `LAG_ENTRIES_MAX` entries behind the leader's log, or needs a snapshot.
+    /// A voter lags if it:
+    /// - has not applied every entry that the leader had applied,
+    /// - is more than `LAG_ENTRIES_MAX` entries behind the leader's log, or
+    /// - needs a snapshot.
+    ///
     /// [`Metadata::status`](crate::Metadata::status) has already given each voter a second to catch
     /// up.
     pub fn count_current_and_lagging_voters(&self, leader_status: &GroupStatus) -> (usize, usize) {
@@ -146,7 +149,7 @@ impl MetadataStatus {
                 .groups
                 .iter()
                 .find(|group_status| group_status.group == leader_status.group)?;
-            // An empty voter list means that the replica has lost its store.
+            // An empty voter list means that the replica has lost its database.
             (!group_status.voters.is_empty()).then_some(group_status.applied_index)
         };
         // A replica behind the leader's purged index needs a full snapshot.

@@ -218,8 +218,8 @@ mod tests {
     }
 
     /// Whether the byte at this distance from the end of a table is in a trailer field that
-    /// `check_tables` skips: the magic number, versions or contents length. fjall either checks
-    /// these fields itself or does not use them.
+    /// `check_tables` skips. Those fields are the magic number, the versions, and the length of the
+    /// table of contents. fjall either checks them itself or does not use them.
     fn is_unchecked_trailer_byte(offset_from_end: usize) -> bool {
         offset_from_end <= 8 || (33..=38).contains(&offset_from_end)
     }

@@ -15,8 +15,8 @@ use tokio::net::tcp::OwnedReadHalf;
 
 const LENGTH_BYTES: usize = 4;
 const HEADER_BYTES: usize = 11;
-/// Maximum encoded size of the trailing fields that a sender of an older release omits.
-/// `decode_extensible` pads the body with this many zeros.
+/// A sender of an older release may omit a message's trailing fields. `decode_extensible` pads the
+/// body with this many zeros in their place, so this limits their encoded size.
 const EXTENSION_BYTES_MAX: usize = 256;
 /// Initial size of the read buffer, and the minimum free space reserved before each read.
 const READ_BUFFER_BYTES: usize = 32 << 10;
@@ -138,8 +138,9 @@ impl Frame {
         Self::write_with(out, id, kind, group, postcard_encoder(value))
     }
 
-    /// Like `write`, but writes a `Success` response, with the higher size limit for responses whose
-    /// size grows with the cluster. The receiver must use [`FrameReader::for_responses`].
+    /// Like `write`, but writes a `Success` response of up to `RESPONSE_BYTES_MAX` bytes. Use it
+    /// for responses whose size grows with the cluster. The receiver must use
+    /// [`FrameReader::for_responses`].
     pub fn write_large_response<T: Serialize>(
         out: &mut Vec<u8>,
         id: u64,

@@ -1,4 +1,5 @@
-//! The hello message that both ends exchange during the cluster key handshake.
+//! The hello message, with which both ends identify themselves. It is exchanged in the handshake
+//! that proves possession of the cluster key.
 
 use serde::{Deserialize, Serialize};
 use tenfour_rdma::EncryptionOffer;
@@ -35,10 +36,8 @@ pub enum Role {
 /// Why a peer's hello is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
-    /// The hello cannot be decoded.
     #[error("failed to decode the peer's handshake message")]
     Malformed,
-    /// The protocol versions differ.
     #[error("the peer uses protocol version {peer}, but this process uses version {local}")]
     Protocol {
         /// The peer's version.
@@ -46,7 +45,6 @@ pub enum HelloError {
         /// This process's version.
         local: u16,
     },
-    /// The cluster IDs differ.
     #[error("the peer belongs to cluster {peer}, but this process belongs to cluster {local}")]
     Cluster {
         /// The peer's cluster.

@@ -1,5 +1,6 @@
-//! Negotiates a connection's encryption after the handshake. Both ends reach the same decision from
-//! the offers in their hellos.
+//! Negotiates a connection's encryption after the handshake. Each end's hello (handshake message)
+//! states whether it supports or prefers encryption. Both ends reach the same decision from those
+//! two offers.
 
 use crate::net::{FrameReader, Hello, Outbox};
 use tenfour_rdma::handshake::Session;

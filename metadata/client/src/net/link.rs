@@ -95,8 +95,8 @@ impl Identity {
 pub enum ExpectedPeer {
     /// Any replica of the cluster.
     AnyReplica,
-    /// Only the replica with this id. `incarnation` identifies its local database, and changes if
-    /// that was lost and recreated.
+    /// Only the replica with this id. `incarnation` identifies the replica's local database, and
+    /// changes if the database is lost and recreated.
     Replica { id: u64, incarnation: u128 },
 }
 
@@ -106,8 +106,7 @@ pub struct Link {
     identity: Identity,
     expected_peer: ExpectedPeer,
     cached_connection: Mutex<Option<Arc<Connection>>>,
-    /// Held while connecting, so that only one caller connects at a time. Also guards the record of
-    /// failed attempts.
+    /// The lock is held while connecting, so that only one caller connects at a time.
     connect_lock: tokio::sync::Mutex<ConnectFailures>,
 }
 

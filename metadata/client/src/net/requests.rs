@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tenfour_types::{HostPort, Level};
 
-/// From this cluster feature level on, replicas report how much of an interrupted snapshot they
-/// have received.
+/// From this cluster feature level on, a snapshot transfer can be resumed: the receiving replica
+/// reports how much it already has.
 pub const RESUMABLE_SNAPSHOTS_LEVEL: Level = Level(3);
 /// From this cluster feature level on, replicas combine the heartbeats of all groups in one
 /// message.

@@ -24,7 +24,7 @@ use tenfour_metadata_client::net::{Connection, Frame, Kind, LinkError};
 use tenfour_types::Scaled;
 use tokio::task::JoinSet;
 
-/// Bounds of a [`AppendSizeLimit`], in bytes.
+/// Bounds of an [`AppendSizeLimit`], in bytes.
 const SIZE_LIMIT_MIN: usize = 32 << 10;
 const SIZE_LIMIT_MAX: usize = 2 << 20;
 /// Requests larger than this many bytes use the bulk connection.

@@ -4,8 +4,8 @@
 //! openraft treats this as a snapshot transfer, after which it assumes that the replica's log
 //! matches up to the snapshot's last entry. Three methods are tried in order:
 //!
-//! 1. Send the missing entries from the log archive, if it reaches back far enough. The replica
-//!    gets the same messages as any follower.
+//! 1. Send the missing entries from the log archive, which keeps purged entries, if it reaches back
+//!    far enough. The replica gets the same messages as any follower.
 //! 2. Resume an interrupted copy of the tables, then send the later entries from the archive.
 //! 3. Send a new copy of the tables.
 //!
@@ -14,8 +14,8 @@
 //! sufficient, because two logs that share an entry are identical up to that entry.
 //!
 //! After each message, the sender pauses for as long as the message took, up to `PAUSE_MAX`. The
-//! transfer therefore normally uses at most half the capacity of the link, the disks and the other
-//! replica.
+//! transfer therefore normally uses at most half the capacity of the network, the disks and the
+//! other replica.
 
 use super::append::transfer_timeout;
 use super::transfers::OutgoingTableCopy;
@@ -46,8 +46,9 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Target size of the entries in one message. The last entry may exceed it.
 const MESSAGE_TARGET_BYTES: usize = 2 << 20;
-/// After every this many messages, the sender waits until the replica has applied their entries.
-/// The wait bounds the replica's memory use, since openraft keeps unapplied entries in memory.
+/// Each time it has sent this many messages, the sender waits until the replica has applied their
+/// entries. The wait bounds the replica's memory use, since openraft keeps unapplied entries in
+/// memory.
 const UNAPPLIED_MESSAGES_MAX: usize = 8;
 /// The transfer fails if the replica applies nothing for this long.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -68,9 +69,9 @@ enum TransferError {
 }
 
 impl Client {
-    /// Brings the peer up to the snapshot's last entry, and returns the vote of the leader that the
-    /// peer follows. If the transfer fails or is cancelled, `unfinished_copy` holds the state of
-    /// the table transfer that was in progress, so that it can be resumed.
+    /// Brings the peer up to the snapshot's last entry. Returns the vote (term and replica id) of
+    /// the leader that the peer follows. If the transfer fails or is cancelled, `unfinished_copy`
+    /// holds the state of the table copy that was in progress, so that it can be resumed.
     pub(super) async fn catch_up_peer(
         &self,
         vote: Vote,

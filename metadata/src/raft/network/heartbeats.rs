@@ -1,10 +1,10 @@
-//! Combined heartbeats: this process sends each peer one message for all their common groups that
-//! this process leads.
+//! Combined heartbeats: this process sends each peer one heartbeat message, which covers all the
+//! groups that this process leads and the peer belongs to.
 //!
 //! openraft sends an empty `AppendEntries` per group and follower several times a second. That
 //! costs an idle group about 2 ms of CPU per second across its three replicas. Instead, the
-//! leader's process sends each peer the vote and last applied index of its groups. The peer replies
-//! with the groups that need a real `AppendEntries`.
+//! leader's process sends each peer the vote (term and leader id) and last applied index of its
+//! groups. The peer replies with the groups that need a real `AppendEntries`.
 //!
 //! A group is *quiet* if its leader has applied all entries and its membership is not changing.
 //! openraft's heartbeats and timer ticks are off while a group is quiet. Each purpose of an empty
@@ -12,9 +12,9 @@
 //!
 //! - *Renewing the leader's lease*, during which a follower neither campaigns nor votes for others.
 //!   [`GroupLiveness`] records when the leader was last heard. The `election` module measures
-//!   openraft's timeouts from that time, and [`GroupLiveness::deny_vote_during_leader_lease`] rejects candidates
-//!   as openraft would. Reads never rely on the lease: they are confirmed by their own round of
-//!   messages ([`read_index`]), sent after the read arrived.
+//!   openraft's timeouts from that time, and [`GroupLiveness::deny_vote_during_leader_lease`]
+//!   rejects candidates as openraft would. Reads never rely on the lease: they are confirmed by
+//!   their own round of messages ([`read_index`]), sent after the read arrived.
 //! - *Announcing a new vote to followers, or to a deposed leader.* A follower accepts the heartbeat
 //!   only if its persisted vote matches. Otherwise the leader sends a real `AppendEntries`, and
 //!   openraft resolves the difference.
@@ -22,21 +22,21 @@
 //!   than its leader requests a real `AppendEntries`.
 //! - *Resending entries that a follower did not receive.* If a majority may lack some entries, the
 //!   leader has not applied them. The group is then not quiet, so openraft's heartbeats run.
-//! - *Detecting a follower that lost log entries.* A follower whose directory was rolled back has
-//!   either applied fewer entries than its leader, or has just restarted. In both cases it requests
-//!   a real `AppendEntries`.
+//! - *Detecting a follower that lost log entries.* A follower whose directory was rolled back
+//!   either has applied fewer entries than its leader, or has just restarted. In both cases it
+//!   requests a real `AppendEntries`.
 //! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] timestamps each
 //!   acknowledgement with the send time of its heartbeat. A follower may acknowledge while a newer
 //!   vote is still being persisted. That is harmless, because it is equivalent to responding just
 //!   before the vote.
-//! - *Showing that the leader's openraft core is alive.* The core waits for each log flush, so a
-//!   leader with a hung disk goes silent and is replaced. To preserve this, no combined heartbeat
-//!   is sent for a group whose core has stalled for longer than a heartbeat interval, or in which a
-//!   task has failed.
+//! - *Showing that the leader's openraft core task is alive.* The core waits for each log flush, so
+//!   a leader with a hung disk goes silent and is replaced. Combined heartbeats must not hide that.
+//!   They omit a group if its core has stalled for longer than a heartbeat interval, or if one of
+//!   its tasks has failed.
 //! - *Keeping a removed leader running* until the other members know of its removal. openraft does
 //!   that on timer ticks, which stay on because a group is not quiet during a membership change.
 //!
-//! Peers below feature level 3 do not support this message. A group with such a member uses
+//! Peers below feature level 3 do not support combined heartbeats. A group with such a member uses
 //! openraft's heartbeats for all members.
 
 mod read_index;
@@ -254,7 +254,7 @@ impl GroupLiveness {
     }
 
     /// Whether openraft is making no progress, because a log write is stuck or the group has
-    /// failed. openraft still reports this replica as the leader in that state.
+    /// failed. Even then, openraft still reports this replica as the leader.
     fn is_stalled(&self) -> bool {
         self.network.log.stall_duration() > self.heartbeat_interval || self.failure().is_some()
     }

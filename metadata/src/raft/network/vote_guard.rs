@@ -3,13 +3,13 @@
 //!
 //! Raft's election rule compares a candidate's log with the voter's own, and so relies on voters
 //! never losing entries. A replica cannot detect its own rollback. Every replica therefore applies
-//! an extra rule to all candidates, including itself:
+//! two extra rules to all candidates, including itself:
 //!
 //! - Once the replica has heard from a leader, the candidate's log must reach that leader's commit
 //!   position. A candidate with a shorter log could not win a correct election anyway.
-//! - Until then, the candidate's log must be as recent as that of every voter that responds. The
-//!   voter with the most recent log may be unable to win, so this rule applies only for a limited
-//!   time after startup.
+//! - Until then, the replica polls the other voters, and the candidate's log must be as recent as
+//!   that of every voter that responds. The voter with the most recent log may be unable to win, so
+//!   this rule applies only for a limited time after startup.
 //!
 //! Neither rule helps if the only replicas that still have the entries are down when the
 //! rolled-back replica starts.

@@ -2,9 +2,9 @@
 //! older releases.
 //!
 //! The derived data are the stripe table's secondary index and the bucket usage counters. The
-//! group's leader commits one command per batch of rows until all rows are processed. A new leader
-//! resumes from the cursor in the table. In a new cluster, this takes a few commands on an empty
-//! table.
+//! group's leader commits one command per batch of rows until all rows are processed. Progress is
+//! stored in the group's tables, so a new leader resumes where the old one stopped. In a new
+//! cluster the tables are empty, and a backfill takes only a few commands.
 
 use crate::raft::Group;
 use crate::server::ReplicaCore;
@@ -22,7 +22,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Rows per backfill command. Kept small, because client commands wait while a replica applies one.
 const BATCH_ROWS: u32 = 512;
 
-/// One kind of backfill.
 #[derive(Clone, Copy)]
 struct Backfill {
     is_done: fn(&dyn Table) -> Result<bool, TableError>,

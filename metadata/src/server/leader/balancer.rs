@@ -1,15 +1,15 @@
-//! The balancer, run by the leader of the cluster configuration group (group 0). It moves placement
-//! group slots (each holds one shard of every stripe in its placement group) to their desired
-//! disks, a few at a time.
+//! The balancer, run by the leader of the cluster configuration group (group 0). It moves slots to
+//! their desired disks, a few at a time. A slot is one shard position of a placement group: it
+//! holds one shard of every stripe in that placement group.
 //!
 //! `tenfour_placement::next_moves` chooses the moves. The balancer has no persistent state: a new
-//! leader continues from the map. Each step (one `MoveSlots` command) carries the map epoch that it
-//! was planned for. This keeps a slot from being moved twice, by two leaders or after a concurrent
-//! map change.
+//! leader continues from the cluster map. Each step (one `MoveSlots` command) carries the map epoch
+//! that it was planned for. This keeps a slot from being moved twice, by two leaders or after a
+//! concurrent map change.
 //!
 //! Before each step, the balancer waits until all metadata groups have committed the last map
-//! change. While more than half of the allowed slot moves are in progress, it starts only moves
-//! whose destination disk has few incoming moves.
+//! change. The number of concurrent moves is limited. While more than half of that limit is in use,
+//! the balancer starts only moves to disks that have few incoming moves.
 
 use crate::server::ReplicaCore;
 use crate::server::repair_rate::RepairRate;
@@ -80,8 +80,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     }
 }
 
-/// Plans the next moves, if any. While more than half of the allowed moves are in progress, plans
-/// only moves to disks that have few incoming moves.
+/// Plans the next slot moves, if any.
 fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterCommand> {
     let max_concurrent_moves = rate_limits.slots.map_or_else(
         || map.max_concurrent_moves(),

@@ -1,30 +1,29 @@
 //! The failure detector, run by the leader of the cluster configuration group (group 0). It marks
-//! nodes that send no heartbeats (silent nodes) as down and later as out, and marks responding
-//! nodes as up. It also takes poisoned (failed) disks out of service, and ends the leases of silent
-//! gateways.
+//! storage nodes as up, down or out, based on their heartbeats. It also takes poisoned (failed)
+//! disks out of service, and ends the leases of gateways that send no heartbeats.
 //!
-//! Heartbeats are kept in memory; only state changes are written to the log. A new leader has
+//! Heartbeats are kept in memory; only state changes are written to the Raft log. A new leader has
 //! received no heartbeats, so all timeouts restart at its election. A node's down timeout is
 //! doubled until its first heartbeat arrives, because the node must first discover the new leader.
 //! Node states are only placement hints: safety never depends on them.
 //!
-//! A silent node becomes *suspect* (for display only), then *down* (it gets no requests, but keeps
-//! its shards), then *out* (its shards are rebuilt elsewhere). A node is marked out only if every
-//! placement group still has ten shards in service without it, the number needed to decode a 10+4
-//! stripe. With fewer shards, nothing can be rebuilt, and assigning the node's shards to other
-//! disks would only make the existing ones harder to find. Only an operator can bring back a node
-//! that is out.
+//! A silent node (one that sends no heartbeats) becomes *suspect* (for display only), then *down*
+//! (it gets no requests, but keeps its shards), then *out* (its shards are rebuilt elsewhere). Only
+//! an operator can bring back a node that is out.
+//!
+//! A node is marked out only if every placement group still has ten shards in service without it.
+//! Decoding a 10+4 stripe takes ten shards. With fewer, nothing can be rebuilt, and assigning the
+//! node's shards to other disks would only make the existing ones harder to find.
 //!
 //! Opening large disks at startup can take a long time. Meanwhile, the node sends heartbeats but is
-//! not serving, so it is marked down. If the node reports the status of each disk, it is never
-//! marked out while its heartbeats continue, because it reports a hung disk as poisoned itself. A
-//! node of an older release does not do that, and is marked out if it is still opening its disks
-//! after six times the normal out timeout.
+//! not serving, so it is marked down. It is never marked out while its heartbeats continue, because
+//! the node itself detects a hung disk and reports it as poisoned. Nodes of older releases report
+//! no per-disk status. Such a node is marked out if it is still opening its disks after six times
+//! the normal out timeout.
 //!
-//! A silent gateway's lease must be ended, because the lease delays garbage collection of
-//! everything deleted since the gateway's last heartbeat. Ending it is safe even if the gateway was
-//! only suspended: later commits under that lease are rejected, and the gateway acquires a new
-//! lease.
+//! A gateway's lease delays garbage collection of everything deleted since the gateway's last
+//! heartbeat, so a silent gateway's lease must be ended. This is safe even if the gateway was only
+//! suspended: later commits under that lease are rejected, and the gateway acquires a new lease.
 
 use crate::server::ReplicaCore;
 use crate::server::cluster::LastHeartbeat;
@@ -117,7 +116,6 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
 /// The heartbeats that the leader has received.
 struct HeartbeatObservations<'a> {
     heartbeats: &'a BTreeMap<NodeId, LastHeartbeat>,
-    /// When this replica became the leader.
     leadership_started_at: Instant,
     now: Instant,
 }
@@ -234,10 +232,12 @@ fn plan_lease_expiries(
         .collect()
 }
 
-/// Returns whether every placement group has at least ten shards in service, not counting down
-/// nodes or disks that are reported unhealthy. Every stripe then lacks at most four shards, which
-/// its parity can rebuild however many data shards it has. All 14 shard positions (slots) of a
-/// placement group are checked even if new stripes use fewer, since older stripes may use them all.
+/// Returns whether every placement group has at least ten shards in service. Shards on down nodes
+/// or on disks that are reported unhealthy do not count. If so, every stripe lacks at most four
+/// shards, and its four parity shards suffice to rebuild them.
+///
+/// All 14 shard positions (slots) of a placement group are checked. New stripes may use fewer, but
+/// older stripes may use them all.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
     let serving_disks = serving_disks(map, heartbeats);
     // A slot that is being moved counts only if all its disks are serving: shards written since the

@@ -1,6 +1,7 @@
 //! The fence driver. A fence is a numbered notification of a change in the cluster configuration
 //! group (group 0), such as a new map epoch or configuration version. The driver commits each fence
-//! to the other metadata groups, in order, and then records in group 0 how far each group has got.
+//! to the other metadata groups, in order. It then records in group 0 the last fence that each
+//! group has committed.
 //!
 //! Every replica runs one driver task for each of those groups. The tasks are idle unless the
 //! replica leads group 0. Fences are idempotent, so an old and a new leader may both send the same
@@ -18,7 +19,6 @@ use tokio::task::JoinSet;
 
 /// Poll interval after a failure or while idle.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// Maximum number of fences per batch.
 const FENCES_PER_BATCH_MAX: usize = 64;
 /// Timeout for committing one fence, after which it is retried.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use tenfour_types::{MetaGroupId, Scaled};
 use tokio::sync::Mutex;
 
-/// Time allowed for whoever started a membership change to take its second step, if necessary by
-/// retrying with the next leader.
+/// Time allowed for the initiator of a membership change to leave joint consensus (the second
+/// step). This includes retrying with the next leader.
 const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// For each group in joint consensus, the log id of the joint configuration and when it was first
@@ -64,8 +64,9 @@ async fn complete_membership_change(core: Arc<ReplicaCore>, group: MetaGroupId) 
 }
 
 /// If the group is in a committed joint configuration, returns its log id and the new voters.
-/// Returns `None` unless this replica is the leader and a majority of both voter sets has recently
-/// acknowledged it. Without such a majority, the operator may still choose to roll the change back.
+/// Returns `None` unless this replica is the leader and majorities of both the old and the new
+/// voters have recently acknowledged it. Without those majorities, the operator may still choose to
+/// roll the change back.
 fn committed_joint_config(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
     if !group.has_quorum() {
         return None;

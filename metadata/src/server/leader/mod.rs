@@ -1,6 +1,7 @@
-//! Background tasks of group leaders: failure detection, balancing of shards across disks,
-//! forwarding of group 0's changes (fences) to the other groups, backfills, cluster time, and
-//! completion of interrupted membership changes.
+//! Background tasks that the leaders of the metadata Raft groups run: failure detection, balancing
+//! of shards across disks, forwarding of cluster configuration changes (fences) to the other
+//! groups, backfills of derived data, the cluster clock, and completion of interrupted membership
+//! changes.
 
 pub(super) mod backfill;
 pub(super) mod balancer;

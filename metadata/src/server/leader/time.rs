@@ -1,24 +1,25 @@
-//! Cluster time: a clock that is committed through Raft, and that object lock and lifecycle rules
-//! use. The leader of group 0 commits it about twice a minute, and fences (changes that every
-//! metadata group commits) propagate it to the other groups. Cluster time is maintained only while
-//! a bucket needs it or an encryption key is scheduled for deletion. A gateway can request an extra
-//! commit (`ClusterQuery::RefreshTime`), for example when a retention period has just ended or a
-//! lifecycle rule has just become due.
+//! Cluster time: a clock that is committed through Raft. Object lock and lifecycle rules use it.
+//!
+//! The leader of the cluster configuration group (group 0) commits the time about twice a minute,
+//! and forwards it to the other metadata groups. Cluster time is maintained only while a bucket
+//! needs it or an encryption key is scheduled for deletion. A gateway can request an extra commit
+//! (`ClusterQuery::RefreshTime`), for example when a retention period has just ended or a lifecycle
+//! rule has just become due.
 //!
 //! Storage nodes report their clocks in heartbeats. Cluster time is the latest time that the clocks
 //! of a majority of all nodes have reached. No single machine can therefore advance it, and it
 //! stops while at least half of the nodes send no heartbeats. It never decreases.
 //!
-//! Once a replica has seen cluster time advance, it lets cluster time run at most [`SPEEDUP_MAX`]
-//! times as fast as its own monotonic clock, whatever the nodes report. So if a faulty time server
-//! makes all clocks jump ahead, cluster time gets ahead of real time by no more than the duration
-//! of the fault.
+//! A rate limit takes effect once a replica has seen cluster time advance. Whatever the nodes
+//! report, cluster time then runs at most [`SPEEDUP_MAX`] times as fast as the replica's monotonic
+//! clock. So if a faulty time server makes all clocks jump ahead, cluster time gets ahead of real
+//! time by no more than the duration of the fault.
 //!
 //! **Remaining risk.** A leader that has not seen cluster time advance since its process started
 //! cannot know how long the cluster was down, and trusts the nodes. If all replicas restart while
 //! most nodes' clocks are ahead, cluster time jumps ahead and stays there until real time catches
-//! up. Retention periods that end before the wrong time then expire early, and lifecycle rules
-//! overestimate the age of objects.
+//! up. Retention periods that end within the skipped interval then expire early, and lifecycle
+//! rules overestimate the age of objects.
 //!
 //! Unset clocks are harmless: a node whose clock is before 2025 is treated as if it sent no
 //! heartbeats.
@@ -38,8 +39,8 @@ use tokio::time::sleep_until;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum interval between the time commits that gateways request, since each one causes a Raft
-/// commit in every metadata group.
+/// Gateways can request an extra commit of cluster time. This is the minimum interval between such
+/// commits, since each one is repeated in every metadata group.
 const REQUESTED_COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// Maximum rate of cluster time relative to the replica's own clock. The rate is above 1 so that
 /// cluster time can catch up after the nodes' clocks were behind.

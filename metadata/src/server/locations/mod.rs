@@ -1,9 +1,10 @@
 //! Placement of metadata groups on a subset of the replicas, and moves between replicas.
 //!
-//! The membership in a group's own Raft log is authoritative. The leader of group 0 (the cluster
-//! configuration group) moves one group at a time, and records in group 0 which replicas host each
-//! group; that set is the group's *location* ([`mover`]). A replica starts a group when the group's
-//! leader treats it as a member, and removes a group of which it is no longer a member ([`host`]).
+//! A group's *location* is the set of replicas that host it. The leader of group 0 (the cluster
+//! configuration group) moves one group at a time, and records each group's location in group 0
+//! ([`mover`]). However, the membership in a group's own Raft log is authoritative. A replica
+//! starts a group when the group's leader treats it as a member, and removes a group of which it is
+//! no longer a member ([`host`]).
 
 mod host;
 mod mover;
@@ -40,8 +41,9 @@ pub(super) fn not_hosted_error(
     RequestError::NotLeader(None)
 }
 
-/// Returns the id and address of a random other replica that hosts the group, according to group 0.
-/// May return `None` during a split, since the new group starts on some replicas before others.
+/// Picks a random replica, other than this one, that hosts the group according to group 0. Returns
+/// its id and address. May return `None` during a split, since the new group starts on some
+/// replicas before others.
 fn pick_other_hosting_replica(core: &ReplicaCore, group: MetaGroupId) -> Option<(u64, String)> {
     let view = core.cluster.local_view().ok()?;
     let location = view.locations.as_ref()?.groups.get(&group)?;

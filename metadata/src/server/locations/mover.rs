@@ -1,11 +1,11 @@
-//! Moves groups between replicas and records their locations. Runs on the leader of group 0 (the
-//! cluster configuration group).
+//! The mover: moves metadata Raft groups between replicas, and records which replicas host each
+//! group (its location). Runs on the leader of group 0 (the cluster configuration group).
 //!
 //! The mover has no persistent state of its own. It derives each step from the moved group's
-//! current membership, as reported by that group's leader, so a new leader of group 0 can resume
-//! after any failure. Late or duplicate requests have no effect. The mover's only in-memory state
-//! is its record of stalled moves ([`StalledMoves`]). It cancels a stalled move with `CancelGroupMove`,
-//! as an operator would.
+//! current membership, as reported by that group's leader. A new leader of group 0 can therefore
+//! resume after any failure. Late or duplicate requests have no effect. The mover's only in-memory
+//! state is its record of stalled moves ([`StalledMoves`]). It cancels a stalled move with
+//! `CancelGroupMove`, as an operator would.
 
 use super::plan::{self, MoveStep};
 use super::stalled::StalledMoves;
@@ -126,8 +126,8 @@ async fn execute_step(
                 result = metadata.add_learner_to_group(group, to, address) => result?,
                 () = wait_until_move_ends(core, group_move) => return Ok(()),
             }
-            // The membership may have changed meanwhile, so read it again, and make the voter
-            // change conditional on the membership staying as read.
+            // The membership may have changed while the learner caught up, so read it again. The
+            // voter change below applies only if the membership is still the one read here.
             let latest_members = metadata
                 .confirmed_members(group)
                 .await?

@@ -1,4 +1,4 @@
-//! Pure planning functions for group moves.
+//! Pure planning functions for moving metadata Raft groups between replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata_client::api::cluster::{GroupMove, Location};
@@ -12,7 +12,7 @@ pub(super) enum MoveStep {
     AddReplica,
     /// Remove the new replica, which is still a learner.
     RollBack,
-    /// End the move, and record the group's current voters as its location.
+    /// End the move, and record the group's current voters as the replicas that host it.
     Finish,
 }
 
@@ -33,9 +33,9 @@ pub(super) fn next_step(members: &Members, group_move: &GroupMove) -> MoveStep {
     }
 }
 
-/// Returns the next group to move, with its source and destination replicas, both taken from
-/// `eligible_replicas`. A move is planned only if the source hosts at least two more groups than the
-/// destination. Among the groups that can move, picks the one with the highest id.
+/// Returns the next move as (group, source replica, destination replica). Both replicas are in
+/// `eligible_replicas`. A move is planned only if the source hosts at least two more groups than
+/// the destination. Among the groups that can move, picks the one with the highest id.
 pub(super) fn next_move(
     group_locations: &BTreeMap<MetaGroupId, Location>,
     eligible_replicas: &BTreeSet<u64>,
@@ -88,8 +88,8 @@ mod tests {
     use tenfour_metadata_client::api::ClusterCommand;
     use tenfour_types::ClusterId;
 
-    /// A request from a leader of group 0, which may take effect long after that leader was
-    /// replaced.
+    /// A request from the leader of the cluster configuration group (group 0). It may take effect
+    /// long after that leader was replaced.
     enum DelayedRequest {
         AddLearner(GroupMove),
         ChangeVoters {

@@ -1,10 +1,10 @@
-//! Detection of stalled group moves.
+//! Detects when the move of a metadata group to another replica has stalled.
 //!
 //! Copying a group may take hours, and only the two replicas involved know its progress. A long
-//! duration therefore does not show that a move has stalled, but repeated rejections do. The mover
-//! repeats its request to add the destination replica as a learner until the copy is complete. Each
-//! time, the group's leader contacts the destination, and rejects the request immediately if it
-//! does not respond.
+//! duration therefore does not show that a move has stalled, but repeated rejections do. Until the
+//! copy is complete, the task that drives the move keeps asking the group's leader to add the
+//! destination replica as a learner. Each time, the leader contacts the destination, and rejects
+//! the request immediately if the destination does not respond.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,9 +14,10 @@ use tenfour_types::Scaled;
 
 /// A move is aborted once its steps have been rejected continuously for this long.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long automatic moves avoid the destination of an aborted move. The leader of group 0 may be
-/// able to reach that replica even though the moved group's leader cannot; it would then start the
-/// same move again immediately.
+/// How long automatic moves avoid the destination of an aborted move. Moves are planned by the
+/// leader of the cluster configuration group (group 0). It may be able to reach the destination
+/// even though the moved group's leader cannot. Without this delay, it would start the same move
+/// again immediately.
 const DESTINATION_AVOIDANCE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Stalled moves seen by the leader of group 0 since its election.
@@ -24,7 +25,7 @@ const DESTINATION_AVOIDANCE_PERIOD: Duration = Duration::from_secs(3600);
 pub(super) struct StalledMoves {
     /// The move whose steps are being rejected, and when the current run of rejections started.
     rejected_move: Option<(GroupMove, Instant)>,
-    /// Destinations of aborted moves, with the time of the abort.
+    /// The time of the last aborted move to each replica, by replica id.
     aborted_destinations: BTreeMap<u64, Instant>,
 }
 
@@ -54,7 +55,6 @@ impl StalledMoves {
         should_abort
     }
 
-    /// Returns whether the last step was rejected.
     pub(super) fn was_last_step_rejected(&self) -> bool {
         self.rejected_move.is_some()
     }

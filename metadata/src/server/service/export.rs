@@ -1,14 +1,14 @@
-//! Snapshot exports for backups. A request freezes a view of a group's tables, which the client
-//! then fetches in chunks, with bounded memory.
+//! Snapshot exports for backups. A request freezes a view of one metadata group's tables. The
+//! client then fetches that snapshot in chunks, with bounded memory.
 //!
 //! A snapshot contains every write acknowledged before the request. The leader freezes its tables
 //! after a majority has confirmed its leadership. A follower freezes its tables once it has applied
-//! the log index that the client obtained from the leader. Groups 1..n can also export only the
-//! changes since an earlier snapshot.
+//! the log index that the client obtained from the leader. The object metadata groups (1..n) can
+//! also export only the changes since an earlier snapshot.
 //!
-//! A fence is a change in group 0 that every other metadata group also commits. The response
-//! includes the number of the exported group's last fence. The client compares these numbers to
-//! check that its snapshots of all groups are consistent.
+//! A fence is a numbered change in the cluster configuration group (group 0) that every other group
+//! also commits. The response includes the number of the exported group's last fence. The client
+//! compares these numbers to check that its snapshots of all groups are consistent.
 //!
 //! An export ends when its connection closes, when the client ends it, or after a day without
 //! requests.
@@ -283,7 +283,7 @@ mod tests {
             }
         }
         assert_eq!(server.core.exports.0.lock().len(), 2);
-        // Disconnect without sending `End`.
+        // Disconnect without sending `Cancel`.
         drop(connection);
         let tables = server.core.group(1).unwrap().state_machine.tables();
         let has_readers = || matches!(&*tables, Tables::Index(store) if store.has_readers());

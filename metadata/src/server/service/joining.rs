@@ -21,7 +21,8 @@ use tokio::task::JoinError;
 /// Timeout for the whole exchange: request, response and disconnect.
 const JOIN_EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A request from a machine that has authenticated with one of this cluster's join tokens.
+/// A request from a machine that has authenticated with one of this cluster's join tokens. `body`
+/// is opaque to this crate; the `JoinHandler` decodes it.
 pub struct JoinRequest {
     pub token_id: u64,
     pub body: Vec<u8>,

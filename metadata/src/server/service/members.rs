@@ -1,5 +1,6 @@
-//! Group membership changes. A new replica joins as a learner, and becomes a voter once it has
-//! caught up.
+//! Membership changes of the metadata Raft groups. Group 0 holds the cluster configuration, and
+//! groups 1..n hold object metadata. A new replica joins a group as a learner, and becomes a voter
+//! once it has caught up.
 //!
 //! Changes are made one at a time by the group's leader, which alone knows the current membership.
 //! A learner must start with an empty store and a new id: ids are never reused. A replica that lost
@@ -28,7 +29,6 @@ const PENDING_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for a membership change. Clients keep retrying, so without a timeout their requests
 /// would pile up behind a replica that never catches up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for confirming leadership.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 type ChangeError = RaftError<u64, ClientWriteError<u64, Replica>>;
@@ -64,10 +64,10 @@ fn current_voter_sets(group: &Group) -> Vec<BTreeSet<u64>> {
 
 /// Returns the voters that result from adding `added_voter` and removing `removed_ids`.
 ///
-/// If an interrupted change left two voter sets, the result is normally based on the new set. The
-/// exception is a request that adds no voter and removes a replica that the interrupted change was
-/// adding. That request is based on the old set, which rolls the interrupted change back: the
-/// replica that was being replaced stays a voter.
+/// If an interrupted change left two voter sets, the result is normally based on the new set. It is
+/// based on the old set if the request adds no voter and removes a replica that the interrupted
+/// change was adding. This rolls the interrupted change back: the replica that was being replaced
+/// stays a voter.
 fn voters_after_change(
     voter_sets: &[BTreeSet<u64>],
     added_voter: Option<u64>,
@@ -343,7 +343,7 @@ async fn remove_learners(group: &Group, mut removed_ids: BTreeSet<u64>) -> Resul
     change_members(group, ChangeMembers::RemoveNodes(removed_ids)).await
 }
 
-/// A new replica, and the members that it replaces because their stores were lost.
+/// A new replica, and the members whose stores were lost and that it replaces.
 struct Replacement {
     replica: Replica,
     lost_member_ids: BTreeSet<u64>,
@@ -366,9 +366,9 @@ async fn apply_replacement(
     }
     let voter_sets = current_voter_sets(group);
     let is_voter = |lost_id: &u64| voter_sets.iter().any(|voters| voters.contains(lost_id));
-    // If the lost replica was only a learner, its replacement stays a learner, provided that groups
-    // may be hosted on a subset of the replicas. After a restore from backup, every group is hosted
-    // on all replicas, so every joining replica must become a voter.
+    // If the lost replica was only a learner, its replacement stays a learner. This applies only if
+    // groups may be hosted on a subset of the replicas. Otherwise, as after a restore from backup,
+    // all replicas host every group, so every joining replica must become a voter.
     if !replacement.lost_member_ids.is_empty()
         && !replacement.lost_member_ids.iter().any(is_voter)
         && allows_partial_group_hosting(core)
@@ -484,8 +484,8 @@ impl From<MemberError> for RequestError {
     }
 }
 
-/// Finds the member with a lost store that the new replica `id` replaces: the member whose address
-/// the new replica now uses. Returns `None` if the group needs no change.
+/// Finds the member that the new replica `id` replaces. That member has lost its store, and the new
+/// replica now responds at its address. Returns `None` if the group needs no change.
 ///
 /// Several replicas may lose their stores at the same time and choose the same new id. Group 0
 /// admits only one of them. Groups 1..n accept the admitted replica, even if its old id is no

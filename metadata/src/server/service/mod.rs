@@ -1,8 +1,9 @@
-//! The listener and its connections: authentication, peer roles and request dispatch.
+//! The metadata replica's listener and its connections: authentication, peer roles and request
+//! dispatch.
 //!
-//! Commands and reads for metadata groups 1..n are queued directly on their group, without spawning
-//! a task. The group's own task executes them and enqueues the responses. All other requests are
-//! rarer, and each runs in its own task, so that it does not block the connection.
+//! Commands and reads for the object metadata groups (1..n) are queued directly on their group,
+//! without spawning a task. The group's own task executes them and enqueues the responses. Most
+//! other requests each run in their own task, so that they do not block the connection.
 
 mod error;
 pub(super) mod export;
@@ -46,7 +47,7 @@ use tokio::task::JoinSet;
 /// Maximum number of authenticated connections. Every process of the cluster has one connection to
 /// each replica.
 const CONNECTIONS_MAX: usize = 4096;
-/// Maximum number of unauthenticated connections. A new connection evicts the oldest.
+/// Maximum number of unauthenticated connections. At the limit, a new connection evicts the oldest.
 const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 256;
 /// Time allowed for a new connection to authenticate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,8 +55,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const TASKS_PER_CONNECTION_MAX: usize = 1024;
 /// Long-poll timeout: a watch request gets a response after this long even if nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a command for group 0 (the cluster configuration group) waits until every other
-/// metadata group has also committed the change. Such a change is called a fence.
+/// Some changes to group 0 (the cluster configuration group) must also be committed by every other
+/// metadata group. Such a change is called a fence. This is how long the command waits for those
+/// commits.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -409,9 +411,10 @@ impl Connection {
                 )
             });
         } else {
-            // A leader without a quorum may have been replaced, so it must not acknowledge the
-            // heartbeat. It does not know its successor either. Return an error, so that the
-            // storage node finds the new leader before the new leader marks the node down.
+            // This replica is either a follower, or a leader without a quorum. Such a leader may
+            // have been replaced, and does not know its successor. Neither may acknowledge the
+            // heartbeat. Return an error, so that the storage node finds the new leader before that
+            // leader marks it down.
             let error = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !is_leader));
             self.outbox.enqueue(|out| error.write(out, request_id, 0));
         }

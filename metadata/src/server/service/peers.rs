@@ -1,5 +1,5 @@
-//! Requests from peer replicas: appends and heartbeats, votes, leadership checks, snapshots and
-//! group initialization.
+//! Requests from other metadata replicas: Raft appends and heartbeats, votes, snapshot transfers
+//! and group initialization.
 
 use crate::raft::{RESUME_TIMEOUT, SnapshotBegin};
 use crate::raft_types::{Replica, SnapshotStream};
@@ -36,8 +36,8 @@ struct IncomingSnapshot {
     last_activity_at: Instant,
 }
 
-/// Disk space used by one incoming snapshot. It is included in `total_bytes`, the total of all
-/// incoming snapshots, until this reservation is dropped.
+/// Disk space used by one incoming snapshot. Until the reservation is dropped, `bytes` counts
+/// toward `total_bytes`, which all incoming snapshots share.
 struct SpaceReservation {
     bytes: u64,
     total_bytes: Arc<AtomicU64>,
@@ -45,8 +45,8 @@ struct SpaceReservation {
 
 impl SpaceReservation {
     /// Reserves `bytes` more. Fails unless `free_disk_bytes` can hold a second copy of all incoming
-    /// snapshots. That space is needed because installing a snapshot writes tables of about the
-    /// same size, and openraft stops the group if the installation fails.
+    /// snapshots. Installing a snapshot writes tables of about the snapshot's size, and openraft
+    /// stops the group if the installation fails.
     fn reserve(&mut self, bytes: u64, free_disk_bytes: u64) -> io::Result<()> {
         self.bytes += bytes;
         let total_bytes = self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -71,13 +71,13 @@ fn disk_full_error() -> io::Error {
     )
 }
 
-/// A group's incoming snapshot. Shared with the blocking task that writes each chunk, so that a
-/// write in progress is not lost if the connection breaks.
+/// Holds a group's incoming snapshot, if there is one. Shared with the blocking task that writes
+/// each chunk, so that a write in progress is not lost if the connection breaks.
 type SnapshotSlot = Arc<Mutex<Option<IncomingSnapshot>>>;
 
 /// The snapshots being received, for all groups.
 pub(in crate::server) struct IncomingSnapshots {
-    /// At most one snapshot per group. A new transfer replaces the old transfer, whose late
+    /// One slot per group, indexed by group id. A new transfer replaces the old one, whose late
     /// requests are then rejected.
     slots: Vec<SnapshotSlot>,
     /// Disk space used by all incoming snapshots.

@@ -1,9 +1,12 @@
-//! The copy of a parent group's tables from which a split creates the child group. The copy starts
-//! as a snapshot of the parent. The parent's log entries are then applied to it, up to the split
-//! entry: the entry that divides the keys between the two groups.
+//! Splitting a metadata group (the parent) creates a child group from a copy of the parent's
+//! tables. This module maintains that copy. The copy starts as a snapshot of the parent. The
+//! parent's Raft log entries are then applied to it, up to the split entry: the entry that divides
+//! the keys between the two groups.
 //!
 //! Invariant: the copy equals the parent's tables as of some log entry. This holds even after a
-//! crash, since the id of the last applied entry is stored with the rows. All functions here block.
+//! crash, since the id of the last applied entry is stored with the rows.
+//!
+//! All functions here block.
 
 use super::FREE_BYTES_MIN;
 use super::factory::{GroupFactory, remove_dir_if_exists};
@@ -31,8 +34,8 @@ const CHECKPOINT_ENTRIES: u64 = 20_000;
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 /// Rate limit for copying the snapshot, which leaves disk bandwidth to clients.
 const COPY_BYTES_PER_SECOND_MAX: u64 = 128 << 20;
-/// After reading this many bytes, the copy pauses for at least as long as the read took, which
-/// leaves half of the CPU time to clients.
+/// After reading this many bytes, the copying thread pauses for at least as long as it has worked
+/// since its last pause. This leaves half of the CPU time to clients.
 const BYTES_BETWEEN_PAUSES: u64 = 1 << 20;
 
 /// Failure to create or advance a copy.
@@ -166,9 +169,10 @@ impl SplitCopy {
                     let split_index = split_log_index(table, self.child)?;
                     Ok((split_index.unwrap_or(applied_index), split_index.is_some()))
                 })?;
-            // The copy is already past the split entry. This happens if the copy was made after the
-            // parent applied that entry, but before this replica learned from group 0 that the keys
-            // were divided. Such a copy may already lack rows that belong to the child.
+            // The copy is already past the split entry. This happens if it was made after the
+            // parent applied that entry, but before this replica learned of the split from the
+            // cluster configuration group (group 0). Such a copy may already lack rows that belong
+            // to the child.
             if is_split_applied && self.applied_index > replay_until_index {
                 return Err(CopyError::LogGap);
             }

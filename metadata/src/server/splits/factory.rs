@@ -173,7 +173,6 @@ impl GroupFactory {
     }
 }
 
-/// Removes a directory if it exists.
 pub(super) fn remove_dir_if_exists(dir: &std::path::Path) -> Result<(), TableError> {
     match std::fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),

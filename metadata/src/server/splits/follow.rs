@@ -1,5 +1,6 @@
-//! The split work that every replica performs, whether or not it leads: maintaining a copy of the
-//! parent group, and starting the child group.
+//! The part of splitting a metadata group that every replica performs, whether or not it leads. The
+//! replica keeps a copy of the parent group's tables up to date. When the copy reaches the split
+//! entry (the log entry that divides the keys), the replica starts the child group from it.
 
 use super::copy::{CopyError, ReplayProgress, SplitCopy};
 use super::factory::{GroupFactory, GroupFactoryError, remove_dir_if_exists};
@@ -24,8 +25,8 @@ use tokio::task::{JoinError, JoinSet, spawn_blocking};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before a retry after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for reporting to group 0 whether this replica has a copy. A report that times out is
-/// retried.
+/// Timeout for reporting to the cluster configuration group (group 0) whether this replica has a
+/// copy. A report that times out is retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFactory>) {
@@ -205,8 +206,8 @@ impl SplitWorker {
         parent: MetaGroupId,
         child: MetaGroupId,
     ) -> Result<(), SplitError> {
-        // Compare the parent too: the next split reuses the child id of an aborted split, possibly
-        // with a different parent.
+        // Compare the parent too. If a split is aborted, the next split reuses its child id,
+        // possibly with a different parent.
         if self
             .copy
             .as_ref()

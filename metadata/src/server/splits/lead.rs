@@ -1,8 +1,9 @@
-//! The split work that leaders perform, in three steps:
+//! The part of splitting a metadata group (the parent) that Raft leaders perform. A split moves
+//! half of the parent's keys to a new child group, in three steps:
 //!
-//! 1. Count the bucket usage that moves to the child group.
-//! 2. Divide the keys, once every voter has its copy of the parent.
-//! 3. Delete from each of the two groups the rows that now belong to the other.
+//! 1. Count the bucket usage (objects and bytes) that moves to the child group.
+//! 2. Divide the keys, once every voter has its own copy of the parent's tables.
+//! 3. Trim: delete from each of the two groups the rows that now belong to the other.
 //!
 //! The parent group's leader coordinates, because the leader of group 0 (the cluster configuration
 //! group) may not host the parent. A new leader resumes from the state in the tables. A group is
@@ -35,11 +36,11 @@ const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// takes about 10 ms, during which client commands wait. With smaller batches, a large group would
 /// spend most of its split waiting for commits.
 const BATCH_ROWS: u32 = 2048;
-/// Number of commands in flight at once.
+/// Number of counting or trimming commands in flight at once.
 const PIPELINE_DEPTH: usize = 4;
-/// How long the leaders of the parent group and of group 0 must have been unchanged before keys are
-/// divided. A leader change may indicate a power loss, which can destroy copies that replicas have
-/// already reported to group 0. The delay gives those replicas time to report the loss.
+/// The keys are divided only after neither the parent group nor group 0 has changed its leader for
+/// this long. A leader change may indicate a power loss, which can destroy copies that replicas
+/// have already reported to group 0. The delay gives those replicas time to report the loss.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
@@ -214,10 +215,10 @@ async fn check_local_tables(
         .ok()
 }
 
-/// Submits a row-processing command `PIPELINE_DEPTH` times concurrently, so that the log entries
-/// share a flush. Each command processes the next batch of rows, or does nothing if none are left.
-/// Without this, the split of a large group would spend most of its time waiting for flushes.
-/// Returns whether any command was committed.
+/// Submits a row-processing command `PIPELINE_DEPTH` times concurrently. Each instance processes
+/// the next batch of rows, or does nothing if none are left. The log entries then share one flush;
+/// otherwise, splitting a large group would spend most of its time waiting for flushes. Returns
+/// whether any command was committed.
 async fn commit_batches(core: &ReplicaCore, group: MetaGroupId, command: IndexCommand) -> bool {
     let id = CommandId {
         lease: LeaseId(0),

@@ -1,10 +1,11 @@
-//! The work that each replica does to split a metadata group.
+//! The work that each replica does to split a metadata group (the parent) into itself and a new
+//! child group.
 //!
-//! Every replica copies the parent group, and replays the parent's commits into the copy
-//! ([`copy`]). At the log entry that divides the keys (the split entry, which is a fence), the copy
-//! becomes the child group ([`follow`]). All copies are identical at that entry, so each replica
-//! can start the child independently. A replica without a copy starts the child empty and fetches
-//! its state from the others. Steps that must happen only once are taken by the leaders ([`lead`]).
+//! Every replica copies the parent's tables, and replays the parent's commits into the copy
+//! ([`copy`]). At the log entry that divides the keys (the split entry), the copy becomes the child
+//! group ([`follow`]). All copies are identical at that entry, so each replica can start the child
+//! independently. A replica without a copy starts the child empty and fetches its state from the
+//! others. Steps that must happen only once are taken by the leaders ([`lead`]).
 
 mod copy;
 mod factory;
@@ -38,7 +39,7 @@ enum LogRequirement {
     Nothing,
 }
 
-/// Keeps the log entries that a split's copy still needs from being purged. Holds this replica's
+/// Prevents the purging of log entries that a split's copy still needs. Holds this replica's
 /// current `LogRequirement`.
 #[derive(Default)]
 pub(super) struct SplitLogPin(Mutex<LogRequirement>);
@@ -65,8 +66,9 @@ impl SplitLogPin {
 /// If a split's copy needs the group's log, returns the index after which the log must be retained
 /// (pinned). The pin lasts until the child has started on this replica.
 ///
-/// If the disk is nearly full, the pin is released early, unless the split relies on this replica's
-/// copy. In that case, the replica must first tell group 0 that it no longer has a copy.
+/// If the disk is nearly full, the pin is released early, unless the split already relies on this
+/// replica's copy. To release the pin then, the replica must first report to the cluster
+/// configuration group (group 0) that it no longer has a copy.
 pub(super) fn pinned_log_index(
     core: &ReplicaCore,
     group: &Group,

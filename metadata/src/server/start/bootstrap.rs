@@ -29,9 +29,9 @@ const PEER_GREETING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a new cluster's first command, after which it is resent.
 const BOOTSTRAP_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs after the groups have started. Bootstraps the cluster if this replica is configured to.
-/// Fails if the cluster knows this replica's id with a different store incarnation, which means
-/// that its store was lost.
+/// Bootstraps the cluster if this replica is configured to. Call this after the Raft groups have
+/// started. Fails if the replica's store was lost: the cluster knows this replica's id, but with a
+/// different incarnation.
 pub(in crate::server) async fn run(
     core: &Arc<ReplicaCore>,
     config: &MetadataServerConfig,
@@ -69,7 +69,8 @@ pub(in crate::server) async fn run(
     Ok(())
 }
 
-/// Returns the members in group 0's first entry, waiting until Raft has loaded it.
+/// Returns the members in the first log entry of group 0 (the cluster configuration group), waiting
+/// until Raft has loaded that entry.
 async fn wait_for_initial_members(core: &ReplicaCore) -> BTreeMap<u64, Replica> {
     let mut metrics = core.cluster_group().raft.metrics();
     let membership_wait = metrics.wait_for(|current_metrics| {

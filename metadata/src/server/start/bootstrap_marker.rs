@@ -85,7 +85,7 @@ pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
     !existing_markers(config).is_empty()
 }
 
-/// Why the store is empty although a bootstrap marker exists, in the cases where no data was lost.
+/// Benign reasons for an empty store despite a bootstrap marker: in these cases, no data was lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) enum EmptyStoreOutcome {
     /// The cluster has just been bootstrapped with this replica as a member.
@@ -163,9 +163,9 @@ async fn wait_until_member(core: &ReplicaCore) {
     }
 }
 
-/// Rejects a bootstrap that has no root user, since a root user cannot be added later. If a marker
-/// exists, the cluster already has its root user, even if this replica has not applied the entry
-/// that created the user.
+/// Rejects a bootstrap that has no root user, since a root user cannot be added later. The check is
+/// skipped if a marker exists. The cluster then already has its root user, even if this replica has
+/// not applied the entry that created the user.
 pub(in crate::server) fn require_root_user(
     config: &MetadataServerConfig,
 ) -> Result<(), StartError> {

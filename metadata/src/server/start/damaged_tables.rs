@@ -24,16 +24,17 @@ use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, HostPort, LogLimiter, MetaGroupId, Scaled};
 use tokio::sync::mpsc;
 
-/// How long to wait for the other replicas to have a leader, before starting with the damaged
-/// tables instead.
+/// At startup, how long to wait for the other replicas to have a leader. After this, the replica
+/// starts with its damaged tables.
 const PEER_LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum random pause between quorum checks, so that replicas with damaged tables stop one at a
 /// time.
 const QUORUM_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// If the tables are still damaged after startup, the fetch at startup has failed: the other
-/// replicas may have been restarting with damaged tables too, or the disk is full. The replica then
-/// waits a random time, up to this long, before it stops to retry the fetch.
+/// Maximum random delay before the replica stops again, if its tables are still damaged after
+/// startup. In that case the fetch at startup has failed, for example because the other replicas
+/// were restarting with damaged tables too, or because the disk is full. The next start retries the
+/// fetch.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of snapshot chunks queued for installation.
 const QUEUED_CHUNKS_MAX: usize = 2;

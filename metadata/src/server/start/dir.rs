@@ -15,8 +15,8 @@ pub(in crate::server) struct OpenReplicaDirectory {
     pub(in crate::server) identity: Identity,
     pub(in crate::server) database: Arc<Database>,
     pub(in crate::server) writer: Writer,
-    /// The groups created at bootstrap, and those created by splits that have started on this
-    /// replica.
+    /// The Raft groups that this replica hosts. A group created by a split is included only once it
+    /// has started on this replica.
     pub(in crate::server) groups: Vec<GroupStorage>,
     /// The groups that have moved off this replica.
     pub(in crate::server) departed_groups: BTreeSet<u16>,
@@ -72,9 +72,10 @@ impl OpenReplicaDirectory {
         let group_numbers: Vec<u16> = (0..=identity.index_groups)
             .chain(split_groups.copied())
             .collect();
-        // A departure record normally means that the group has moved off this replica. But if the
-        // cleanup finished and the group has tables or a log again, the group has moved back. A log
-        // without tables is enough, because the replica may have acknowledged entries in that log.
+        // A departure record normally means that the group has moved off this replica. But the
+        // group has moved back if the cleanup finished and the group has tables or a log again.
+        // Even a log without tables counts, because the replica may have acknowledged entries in
+        // that log.
         let has_moved_away = |group: &u16| {
             let Some(log_state) = log_states.get(group) else {
                 return false;

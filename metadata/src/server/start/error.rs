@@ -17,7 +17,6 @@ pub(super) const DAMAGED_TABLES_HELP: &str = "Start the other replicas, so that 
 /// Failure to start a replica.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The configuration is inconsistent.
     #[error("invalid replica configuration: {0}")]
     Config(String),
     /// The port is in use, or the address is not local.
@@ -32,7 +31,6 @@ pub enum StartError {
     /// The log store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The tables could not be opened.
     #[error("failed to open the tables of the metadata groups: {0}")]
     Table(#[from] TableError),
     /// A metadata group's tables are damaged, and no other replica supplied a copy.
@@ -41,10 +39,8 @@ pub enum StartError {
         group: MetaGroupId,
         /// The replica's data directory.
         dir: PathBuf,
-        /// Description of the damage.
         reason: String,
     },
-    /// A Raft group failed to start.
     #[error("failed to start a metadata Raft group: {0}")]
     Raft(String),
     /// Bootstrap was requested, but a cluster already exists.
@@ -93,7 +89,6 @@ pub enum StartError {
          {max_level}: run a newer version of tenfour. No data was modified"
     )]
     UnsupportedFeatureLevel {
-        /// The cluster's feature level.
         cluster_level: Level,
         /// The highest feature level that this process supports.
         max_level: Level,

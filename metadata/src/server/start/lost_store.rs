@@ -1,5 +1,6 @@
 //! Queries the other replicas to determine whether this replica's store is empty because the
-//! replica is new, or because its data was lost.
+//! replica is new, or because its data was lost. Each store has a random id, its incarnation. The
+//! cluster records each member's incarnation, so a recreated store does not match.
 
 use crate::server::ReplicaCore;
 use crate::server::greeting::{GREET_TIMEOUT, wait_for_greeting};
@@ -14,8 +15,8 @@ use tokio::task::JoinSet;
 /// How to interpret an empty store in an existing cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EmptyStorePolicy {
-    /// The store is lost if the id belongs to a member; otherwise this is a new replica, which an
-    /// operator must add.
+    /// The store counts as lost if this replica's id belongs to a member. Otherwise this is a new
+    /// replica, which an operator must add.
     LostIfMember,
     /// The store always counts as lost, because the replica is assumed to have been a member.
     AlwaysLost,
@@ -24,8 +25,8 @@ pub(super) enum EmptyStorePolicy {
 }
 
 /// Fails if the store is empty but its replica id belongs to a member. If the peers do not respond
-/// in time, startup proceeds and the check continues in the background. That is safe, because if
-/// the store was lost, the peers reject this replica's new store incarnation anyway.
+/// in time, startup proceeds and the check continues in the background. That is safe: if the store
+/// was lost, the peers reject the new incarnation anyway.
 pub(super) async fn check_for_lost_store(
     core: &Arc<ReplicaCore>,
     policy: EmptyStorePolicy,

@@ -186,8 +186,9 @@ async fn start_once(
             },
         )
     };
-    // The factory holds group 0's tables open through `cluster_query_handler`. It must be dropped
-    // if startup fails, so that they can be opened again.
+    // The factory keeps the tables of the cluster configuration group (group 0) open, through
+    // `cluster_query_handler`. If startup fails, the factory must be dropped, so that the next
+    // attempt can open those tables.
     let group_factory = Arc::new(GroupFactory {
         replica_id: config.id,
         timing: config.timing,

@@ -2,15 +2,15 @@
 //! new id, with an empty directory. It is a learner until it has caught up.
 //!
 //! The votes and log acknowledgements in the lost store are unknown, so the old id is never reused.
-//! The other replicas add the new replica and remove the old one. As long as the other replicas
-//! form a majority of every group, they hold every acknowledged write. The old store is not moved
-//! aside until that majority has responded: without the majority, the old store might hold the last
-//! copy of some data.
+//! The other replicas add the new replica and remove the old one. As long as they form a majority
+//! of every Raft group, they hold every acknowledged write. The old store is moved aside only after
+//! that majority has responded, since it might otherwise hold the last copy of some data. The most
+//! recent old store is kept in the `lost/` subdirectory.
 //!
-//! The most recent old store is kept in the `lost/` subdirectory. After a rejoin, the stored
-//! replica id differs from the id in the configuration file, so the data directory also records the
-//! configured id. This detects a directory that was copied to another machine. Such a copy would
-//! duplicate the original replica, and must not vote.
+//! After a rejoin, the stored replica id differs from the id in the configuration file. The data
+//! directory therefore also records the configured id, and startup checks it. The check detects a
+//! directory that was copied to another machine. Such a copy would duplicate the original replica,
+//! and must not vote.
 
 use crate::server::cluster::ClusterView;
 use crate::server::start::error::StartError;
@@ -71,11 +71,11 @@ pub(in crate::server) async fn reset_with_new_id(
 /// directory. Returns whether the id was switched.
 ///
 /// The stored id is adopted only if the directory's `CONFIGURED_ID_FILE` matches `config.id`.
-/// Without `replace_lost`, the stored id must also not belong to another configured peer. If the id
-/// is not adopted, startup rejects the directory later.
+/// Unless `replace_lost` is set, the stored id must also differ from the ids of all other
+/// configured peers. If the id is not adopted, startup rejects the directory later.
 ///
 /// Earlier releases did not write `CONFIGURED_ID_FILE`. If the file is missing, the id is adopted
-/// only with `replace_lost`, and this function then creates the file.
+/// only if `replace_lost` is set. This function then creates the file.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
     let stored_identity = Identity::read_unchecked(&config.dir)
         .filter(|stored_identity| stored_identity.cluster == config.cluster);
@@ -243,7 +243,8 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
         timeout: ADMISSION_TIMEOUT,
     });
     let mut next_group_number = 0;
-    // Rejoin group 0 first, since it lists the groups that were created by splits.
+    // Rejoin the cluster configuration group (group 0) first, since it lists the groups that were
+    // created by splits.
     while let Some(group) =
         Some(MetaGroupId(next_group_number)).filter(|group| is_known_group(&core, *group))
     {

@@ -1,9 +1,12 @@
-//! Numbering and retention of metadata backups. Numbers are never reused, so the stripes that store
-//! different backups cannot be confused.
+//! Numbering and retention of metadata backups, as recorded in the cluster configuration group
+//! (group 0). Backup numbers are never reused, so the stripes that store different backups cannot
+//! be confused.
 //!
 //! An incremental backup can be restored only with the full backup that it depends on. From feature
-//! level 3 on, a full backup and its incremental backups therefore expire together. Invariant: the
-//! last restorable backup is never removed.
+//! level 3 on, a full backup and its incremental backups therefore expire together. A series id
+//! links the backups that may build on each other; 0 means that there is no series.
+//!
+//! Invariant: the last restorable backup is never removed.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -15,7 +18,6 @@ use tenfour_metadata_client::api::backup::{
 };
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 
-/// Returns the backups recorded in group 0.
 pub fn backups(table: &dyn Table) -> Result<Backups, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::BACKUPS))?.unwrap_or_default())
 }
@@ -40,9 +42,9 @@ pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, Tabl
     )
 }
 
-/// After a restore, adds any missing `required_backups` (the older backups that the restored one
-/// depends on) to the retained list. Also abandons any full backup that was in progress, and clears
-/// the series id, which forces the next backup to be a full one.
+/// Called after a restore. `required_backups` are the older backups that the restored one depends
+/// on; any that are missing are added to the retained list. Also abandons any full backup that was
+/// in progress, and clears the series id. This forces the next backup to be a full one.
 pub fn reset_series_after_restore(
     table: &mut dyn TableMut,
     required_backups: &[BackupInfo],
@@ -116,8 +118,8 @@ pub(super) fn start_full_backup(
     Ok(reply)
 }
 
-/// Records a completed backup, below feature level 3. Rejects the backup if a later one has
-/// superseded it, since a superseded backup's chunks may already be partly deleted.
+/// Records a completed backup. Used below feature level 3. Rejects the backup if a later one has
+/// superseded it, since a superseded backup's data may already be partly deleted.
 pub(super) fn finish(
     txn: &mut ClusterTxn<'_>,
     backup: &BackupInfo,
@@ -194,9 +196,9 @@ pub(super) fn finish_in_series(
             lost_disks: lost_disk_ids.clone(),
         });
     }
-    // The backup with the newest data must be last in `retained`, but the last to finish is not
-    // always the newest: a full backup has older data than the incremental backups that were taken
-    // while it was being stored.
+    // The backup with the newest data must be last in `retained`. That is not always the last
+    // backup to finish: a full backup has older data than the incremental backups that were taken
+    // while it was being stored. Compare the backups by their applied Raft log indexes.
     let sum_of_log_indexes = |backup: &BackupInfo| {
         backup
             .applied

@@ -1,5 +1,6 @@
-//! Reads the cluster configuration in batches of bounded size: either all entries, page by page, or
-//! only the entries that the change log lists as changed since a given version.
+//! Reads the cluster configuration in batches of bounded size. An entry is one bucket, bucket's
+//! settings, user or IAM document. A reader gets either all entries, page by page, or only those
+//! that changed since a given version. A change log lists the entries that each version changed.
 
 use super::buckets::BucketRow;
 use super::entries::{CONFIG_ENTRY_TAGS, row_key};
@@ -16,7 +17,8 @@ use tenfour_types::{BucketId, ConfigVersion};
 /// config version.
 const BATCH_TARGET_BYTES: usize = 1 << 20;
 
-/// Returns the whole config: buckets, users, and the assignment of key slots to metadata groups.
+/// Returns the whole config: buckets, users, and the assignment of key slots (hash partitions of
+/// the object keys) to metadata groups.
 pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
     Ok(Arc::new(Config::default().apply_batch(read_page(
         table,

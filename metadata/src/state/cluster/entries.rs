@@ -1,5 +1,6 @@
-//! Writes the rows that make up the config. From feature level [`CONFIG_ENTRIES_LEVEL`] on, the rows are
-//! counted, and the keys that each config version changes are appended to a change log.
+//! Writes the config entries: one row for each bucket, bucket's settings, user and IAM document.
+//! From feature level [`CONFIG_ENTRIES_LEVEL`] on, the entries are counted, and a change log
+//! records the keys that each config version changes.
 
 use super::{ClusterTxn, parse_key_number};
 use crate::state::keys::{self, tag};
@@ -10,8 +11,8 @@ use tenfour_metadata_client::api::cluster::ConfigKey;
 use tenfour_types::level::CONFIG_ENTRIES_LEVEL;
 use tenfour_types::limits::{CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS};
 
-/// The row key tags (first key byte) of all kinds of config entries except the key slot assignment,
-/// in the order of the variants of [`ConfigKey`].
+/// The first byte (tag) of the row key for each kind of config entry, in the order of the variants
+/// of [`ConfigKey`]. `ConfigKey::Slots` is not included.
 pub(super) const CONFIG_ENTRY_TAGS: [u8; 4] = [
     tag::BUCKET_NAME,
     tag::SETTINGS,

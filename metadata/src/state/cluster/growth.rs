@@ -1,11 +1,12 @@
-//! Grows and shrinks the cluster: admits, drains, replaces and removes nodes, and moves placement
-//! group slots a few at a time. A slot assigns one shard position of a placement group to a disk.
+//! Grows and shrinks the cluster: admits, drains, replaces and removes storage nodes, and moves
+//! placement group slots a few at a time. A slot assigns one shard position of a placement group to
+//! a disk. A new node's disks are *held* (unused) until the node is admitted.
 //!
 //! Invariants:
 //!
 //! - A disk gets slots only after it has been admitted.
 //! - A draining disk keeps serving its shards.
-//! - A node stays in the map while any slot is assigned to its disks or moving off them.
+//! - A node stays in the cluster map while any slot is assigned to its disks or moving off them.
 //! - The ids of a removed node and its disks are never reused, because an in-flight commit may
 //!   still reference them.
 
@@ -21,8 +22,8 @@ use tenfour_metadata_client::api::index::{Fence, SlotMove};
 use tenfour_placement::{ClusterMap, DiskState, NodeState, replace_node};
 use tenfour_types::{DiskId, Epoch, NodeId};
 
-/// Admits the nodes in a single epoch, making their disks eligible for slots. Also cancels the
-/// drain of any of these nodes.
+/// Admits the nodes in a single change of the map, making their disks eligible for slots. Also
+/// cancels the drain of any of these nodes.
 pub(super) fn admit_nodes(
     txn: &mut ClusterTxn<'_>,
     nodes: &[NodeId],
@@ -123,8 +124,9 @@ pub(super) fn replace(
     publish(txn, &old_map, map)
 }
 
-/// Prepares a node's removal: appends a fence after which all metadata groups reject commits that
-/// reference shards on the node. Rejected if any slot still references the node's disks.
+/// Prepares a node's removal. Sends all metadata groups a fence (an ordered change that each of
+/// them commits), after which they reject commits that reference shards on the node. This command
+/// is rejected if any slot still references the node's disks.
 pub(super) fn prepare_node_removal(
     txn: &mut ClusterTxn<'_>,
     node: NodeId,
@@ -208,7 +210,7 @@ pub fn removed_ids(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<DiskId>), Tabl
     Ok((nodes.collect(), disks.collect()))
 }
 
-/// Returns the ids encoded in the keys with this tag.
+/// Returns the ids encoded in the row keys that start with the byte `tag`.
 fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
     let mut ids = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, _| {

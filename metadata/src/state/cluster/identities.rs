@@ -14,10 +14,10 @@ pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::IDENTITIES_REVISION))?.unwrap_or_default())
 }
 
-/// Increments the revision after access keys were changed by a command other than an
-/// `IdentityChange`. An `IdentityChange` that was prepared at the previous revision is then
-/// rejected, so its sender must validate it again against the new access keys. Does nothing if
-/// there has never been an identity change (revision 0).
+/// Increments the revision. Call this when a command other than an `IdentityChange` has changed
+/// access keys. An `IdentityChange` that was prepared at the previous revision is then rejected, so
+/// its sender must validate it again against the new access keys. Does nothing if there has never
+/// been an identity change (revision 0).
 pub(super) fn on_access_keys_changed(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     match revision(txn.table)? {
         0 => Ok(()),
@@ -30,7 +30,6 @@ pub(super) fn on_access_keys_changed(txn: &mut ClusterTxn<'_>) -> Result<(), Tab
     }
 }
 
-/// Returns the user's quota.
 pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableError> {
     let key = keys::state_text(
         tag::IDENTITY_DOCUMENT,

@@ -1,8 +1,9 @@
 //! Tracks which replicas host each metadata group.
 //!
-//! A group's own Raft log is authoritative for its voters. The *locations* in group 0 are a copy of
-//! each group's voter list, used to find the group. Until the first group move there is no
-//! locations row, and every replica hosts every group.
+//! A group's own Raft log is authoritative for its voters. The cluster configuration group (group
+//! 0) keeps a copy of each group's voter list, called its *location*. Clients use the location to
+//! find the group. Until the first group move, no locations are stored, and every replica hosts
+//! every group.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};

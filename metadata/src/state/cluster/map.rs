@@ -1,11 +1,11 @@
-//! The cluster map. Every change creates a new epoch. The new epoch and the moved placement group
-//! slots are announced by fences (ordered changes that every other metadata group commits).
+//! The cluster map. Every change creates a new epoch. Fences (ordered changes that every other
+//! metadata group commits) announce the new epoch and the slots that moved. A slot assigns one
+//! shard position of a placement group to a disk.
 //!
-//! Slots move immediately when their disk is lost: it is poisoned, or its node is marked out. Moves
-//! caused by adding or draining nodes, or by changes of weights and racks, happen in steps
-//! (`metadata/src/state/cluster/growth.rs`). A node that is only down keeps its slots. A moved slot
-//! counts as repaired only once a repair has completed that used the epoch in which the slot moved,
-//! or a later one.
+//! Slots move immediately when their disk is lost: the disk is poisoned (failed), or its node is
+//! marked out. A node that is only down keeps its slots. Moves caused by adding or draining nodes,
+//! or by changes of weights and racks, happen in steps (`metadata/src/state/cluster/growth.rs`). A
+//! repair counts for a moved slot only if it used the map of the move's epoch, or a later map.
 //!
 //! At feature level 1, all slot moves that a change requires happen in a single epoch. Replicas of
 //! older releases behave that way, and all replicas must compute the same map.
@@ -100,9 +100,9 @@ pub(super) fn create_placement_groups(
     publish(txn, &old_map, map)
 }
 
-/// Returns the number of node losses that stripes must survive. This is the map's value, or the
-/// default if that value is unset (0) and the feature `level` allows shortened stripes (fewer
-/// shards than 10+4).
+/// Returns the number of node losses that stripes must survive. This is normally the map's value.
+/// If that is unset (0) and the feature `level` allows shortened stripes (fewer shards than 10+4),
+/// it is the default.
 fn effective_node_losses(level: Level, map: &ClusterMap) -> u8 {
     match map.target_node_tolerance {
         0 if level >= SHORTENED_STRIPES_LEVEL => NODE_LOSSES_DEFAULT,

@@ -80,8 +80,9 @@ pub fn apply_cluster(
     let counters_before = txn.counters;
     let reply = txn.apply_command(command)?;
     if reply.is_err() {
-        // A rejection may be caused by an earlier change that has not reached every group yet. Hold
-        // the rejection back until it has, so that the caller can rely on that change.
+        // A rejection may be caused by an earlier change that has not reached every group yet.
+        // Withhold the rejection until all groups have that change, so that the caller can rely on
+        // it.
         txn.wait_for_all_fences();
     }
     let outcome = ClusterOutcome {
@@ -109,7 +110,7 @@ pub struct ClusterOverview {
     /// Metadata groups that have not committed the newest fence.
     pub groups_with_pending_fences: Vec<MetaGroupId>,
     pub last_fence: u64,
-    /// The last fence that each of metadata groups 1..n has committed.
+    /// The number of the last fence that each object metadata group (1..n) has committed.
     pub committed_fences: Vec<(MetaGroupId, u64)>,
     /// A random id that changes when the metadata is reset or restored, so that storage nodes can
     /// detect either.
@@ -170,7 +171,6 @@ pub fn cluster_level(table: &dyn Table) -> Result<Level, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::LEVEL))?.unwrap_or_default())
 }
 
-/// Returns the current map.
 pub fn cluster_map(table: &dyn Table) -> Result<Arc<ClusterMap>, TableError> {
     Ok(Arc::new(map::load(table)?))
 }
@@ -494,7 +494,8 @@ impl ClusterIdentity {
     fn load(table: &dyn Table) -> Result<Option<Self>, TableError> {
         rows::get(table, Space::State, &keys::state(tag::CLUSTER_IDENTITY))
     }
-    /// Returns the initial round-robin assignment of key slots to groups.
+    /// Returns the initial round-robin assignment of key slots (hash partitions of the object keys)
+    /// to groups.
     fn initial_key_slot_owners(&self) -> Vec<MetaGroupId> {
         (0..KEY_SLOTS)
             .map(|slot| MetaGroupId(slot % self.index_groups + 1))
@@ -522,7 +523,7 @@ impl Counters {
     }
 }
 
-/// Calls `visit` for every row with this tag.
+/// Calls `visit` for every row whose key starts with the byte `tag`.
 fn for_each_row<T: serde::de::DeserializeOwned>(
     table: &dyn Table,
     tag: u8,

@@ -43,8 +43,8 @@ pub(super) fn start(
     save(txn, &locations)
 }
 
-/// Marks the move in progress as cancelled. The move ends when the group's voters are next
-/// recorded.
+/// Marks the move in progress as cancelled. The move ends the next time that the group's voters are
+/// recorded in its location.
 pub(super) fn cancel_move(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let mut locations = locations(txn.table)?.unwrap_or_default();
     let Some(current_move) = &mut locations.current_move else {

@@ -7,10 +7,12 @@ use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply};
 use tenfour_placement::{Disk, DiskState, Node, NodeState, move_slots_back_to_node};
 use tenfour_types::{DiskId, NodeId};
 
-/// Registers a node and its disks. A node that is marked out stays out until an operator brings it
-/// back. A poisoned (failed) disk stays poisoned permanently, but the node's other disks are still
-/// registered. Once the cluster has placement groups, new disks get no placement group slots until
-/// they are admitted, unless they replace lost disks.
+/// Registers a node and its disks. `disks` holds each disk's id and weight.
+///
+/// A node that is marked out stays out until an operator brings it back. A poisoned (failed) disk
+/// stays poisoned permanently, but the node's other disks are still registered. Once the cluster
+/// has placement groups, a new disk is assigned no shards until it is admitted, unless it replaces
+/// a lost disk.
 pub(super) fn register(
     txn: &mut ClusterTxn<'_>,
     node_id: NodeId,

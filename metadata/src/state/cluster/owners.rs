@@ -15,8 +15,8 @@ use tenfour_types::limits::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct OwnerUsage {
     pub(super) buckets: u64,
-    /// Total size of the buckets' settings, counting for each bucket only the bytes beyond
-    /// `BUCKET_SETTINGS_EXEMPT_BYTES`.
+    /// Total size of the buckets' settings. The first `BUCKET_SETTINGS_EXEMPT_BYTES` of each
+    /// bucket's settings do not count.
     settings_bytes: u64,
 }
 
@@ -40,8 +40,9 @@ pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<OwnerUsage, TableE
     .unwrap_or_default())
 }
 
-/// Rejects the change of one bucket's usage from `old_usage` to `new_usage` if it would raise the
-/// total size of the owner's bucket settings above the limit. Does not check the bucket count.
+/// Checks a change of one bucket's usage from `old_usage` to `new_usage`. Rejects it if it would
+/// raise the total size of the owner's bucket settings above the limit. Does not check the bucket
+/// count.
 pub(super) fn check_settings_limit(
     table: &dyn Table,
     owner: &str,

@@ -11,13 +11,12 @@ use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 use tenfour_types::{DiskId, NodeId};
 
-/// The lowest automatically assigned disk id. Lower ids are reserved for ids that operators
-/// configure.
+/// The lowest automatically assigned disk id. Lower ids are reserved for operators to configure.
 pub(super) const FIRST_REPLACEMENT_DISK_ID: DiskId = DiskId(1_000_000);
 
-/// Returns the id for the replacement of a lost disk, allocating one if needed. If the disk was
-/// already replaced, follows the chain of replacements and returns the id that replaces the newest
-/// disk.
+/// Returns the id for the replacement of a lost disk, allocating one if needed. The disk may
+/// already have been replaced, even several times. The returned id then replaces the newest disk in
+/// that chain.
 pub(super) fn assign_replacement_id(
     txn: &mut ClusterTxn<'_>,
     node: NodeId,

@@ -4,8 +4,8 @@
 //! The cluster kept running after the restored state was saved. It created leases, epochs, config
 //! versions and disks that the restored state lacks. Their ids still appear in shard records on the
 //! data disks, and possibly in running processes. All counters therefore skip far past any value
-//! that may have been used, and all leases are ended. These changes propagate as ordinary fences,
-//! so the other metadata groups need no special handling.
+//! that may have been used, and all leases are ended. Group 0 forwards these changes to the other
+//! metadata groups like any others (as fences), so those groups need no special handling.
 
 use super::{
     ClusterTxn, backups, for_each_row, last_scrub_request, locations, map, parse_key_number,
@@ -22,9 +22,9 @@ use tenfour_types::{DiskId, Epoch, LeaseId, NodeId};
 /// Amount by which counters skip ahead: far more config versions, epochs or buckets than can have
 /// been created since the backup.
 const ID_GAP: u64 = 1 << 32;
-/// Upper bound on the ids allocated per second. Counters other than the backup number
-/// are raised to at least the Unix time multiplied by this rate. If the same state is restored
-/// twice, the second restore thus starts above all ids that were allocated after the first restore.
+/// Upper bound on the ids allocated per second. A restore raises every counter except the backup
+/// number to at least the Unix time multiplied by this rate. If the same state is restored twice,
+/// the second restore thus starts above all ids that were allocated after the first.
 const IDS_PER_SECOND_MAX: u64 = 1 << 16;
 /// Amount by which lease ids skip ahead. Smaller than `ID_GAP`, because stripe ids store only 48
 /// bits of a lease id.
@@ -64,8 +64,9 @@ pub fn prepare_restored_state(
         &stored_backups.last_started,
     )?;
 
-    // Remove the state mark, so that storage nodes detect the restore. They then delete no shards
-    // on the basis of the restored metadata until an operator confirms that it is correct.
+    // Remove the state mark (a random id that identifies this instance of the metadata), so that
+    // storage nodes detect the restore. They then delete no shards on the basis of the restored
+    // metadata until an operator confirms that it is correct.
     table.remove(Space::State, &keys::state(tag::STATE_MARK));
     let mut txn = ClusterTxn::load(table)?;
     let mut leases = Vec::new();
@@ -77,7 +78,7 @@ pub fn prepare_restored_state(
         txn.remove_lease(lease)?;
     }
     // Cancel any metadata group split that is still in its copying phase, because its copies were
-    // lost with the replicas. A rejection only means that there is no such split.
+    // lost with the replicas. Ignore a rejection, which only means that there is no such split.
     let _cancel_reply = splitting::cancel_split(&mut txn)?;
     locations::reset(&mut txn);
     let lease_counter = txn.counters.lease.max(used_ids.lease.0) + LEASE_ID_GAP;
@@ -107,7 +108,7 @@ pub fn prepare_restored_state(
 
 /// Records disk replacements made since the backup. The restored map has the lost disk but not its
 /// replacement. When the replacement registers, the row written here causes the lost disk to be
-/// poisoned and its placement group slots to move.
+/// poisoned (marked as failed) and its shards to be reassigned.
 ///
 /// A replacement is recorded only if the node has exactly one missing disk and one new disk.
 /// Otherwise the pairing is ambiguous, because a missing disk may just be temporarily absent.

@@ -149,7 +149,8 @@ pub(super) fn apply_settings_change(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Returns the cluster time last sent to the groups, or 0 if never set.
+/// Returns the cluster time last sent to the other metadata groups, in milliseconds since the Unix
+/// epoch, or 0 if it was never set.
 pub(super) fn cluster_time_ms(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::CLUSTER_TIME))?.unwrap_or(0))
 }

@@ -1,10 +1,10 @@
 //! The assignment of key slots (hash partitions of the object keys) to metadata groups, and the
 //! split in progress.
 //!
-//! One group is split at a time. While the replicas copy that group, the assignment is unchanged
-//! and the split can be cancelled. A single command then assigns half of the group's key slots to
-//! the new group. The new assignment takes effect through a fence, which every group commits in
-//! order with all other fences.
+//! One group (the parent) is split at a time. While the replicas copy the parent, the assignment is
+//! unchanged and the split can be cancelled. A single command then assigns half of the parent's key
+//! slots to the new group (the child). The new assignment takes effect through a fence: a numbered
+//! change that every group commits in order.
 
 use super::{ClusterIdentity, ClusterTxn, locations};
 use crate::state::keys::{self, tag};

@@ -2,8 +2,9 @@
 //!
 //! Lifecycle and retention periods count from these timestamps, so a gateway with a slow clock
 //! would store objects that appear older than they are. Timestamps are therefore raised to at least
-//! the cluster time that this group last received. The cluster time is set only if some bucket
-//! needs it; while it is unset, timestamps are left unchanged.
+//! the cluster time that this metadata group last received. Cluster time is the time that a
+//! majority of the storage nodes' clocks have reached. It is set only if some bucket needs it;
+//! while it is unset, timestamps are left unchanged.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -12,8 +13,7 @@ use std::borrow::Cow;
 use tenfour_metadata_client::api::index::{IndexCommand, NewVersion};
 use tenfour_types::Retention;
 
-/// Returns the cluster time in milliseconds since the Unix epoch, or 0 if it was never set. Cluster
-/// time is the time that a majority of machines agree on.
+/// Returns the cluster time in milliseconds since the Unix epoch, or 0 if it was never set.
 pub(super) fn cluster_time(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::TIME))?.unwrap_or(0))
 }

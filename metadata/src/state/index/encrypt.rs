@@ -1,9 +1,10 @@
 //! Switches a plaintext object version to an encrypted copy of its data.
 //!
-//! Unlike repacking, encryption gives the manifest a new `version` and queues the old manifest for
-//! release, as an overwrite does. Readers look up an object's segments by the manifest's `version`,
-//! so a reader that opened the plaintext is never directed to ciphertext. That field is internal;
-//! the S3 version id does not change.
+//! The object's manifest gets a new `version`, and the old manifest is queued for garbage
+//! collection, as in an overwrite. This differs from repacking, which moves an object's data but
+//! keeps its `version`. Readers look up an object's segments by that field, so a reader that opened
+//! the plaintext is never directed to ciphertext. The field is internal; the S3 version id does not
+//! change.
 
 use super::query::part_row;
 use super::versions::{self, FoundVersion};
@@ -53,8 +54,8 @@ pub(super) fn switch_to_encrypted_copy(
     new_row.manifest.version = command_id;
     match &mut new_row.manifest.body {
         Body::Extents(extents) => extents.clone_from(&encrypted_copy.extents),
-        // The old part rows are released with the old manifest, so store the new rows under a new
-        // upload id.
+        // The old part rows are deleted with the old manifest, so store the new part rows under a
+        // new upload id.
         Body::Parts { upload, parts } => {
             for (part_ref, extents) in parts.iter().zip(reject!(group_extents_by_part(
                 &encrypted_copy.extents,

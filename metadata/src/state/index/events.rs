@@ -15,7 +15,7 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Attributes, BucketId, Manifest, ObjectKey};
 
-/// Maximum number of pending events per target in one group.
+/// Maximum number of pending events per notification target in one metadata group.
 const BACKLOG_EVENTS_MAX: u64 = 100_000;
 /// Maximum number of events that one command removes.
 const EVENTS_REMOVED_PER_COMMAND_MAX: usize = 4096;
@@ -24,7 +24,7 @@ const PAGE_EVENTS_MAX: usize = 500;
 /// Maximum length of the delivery error message stored for a target, in characters.
 const ERROR_CHARS_MAX: usize = 500;
 
-/// The event counter, and the backlog of each event target.
+/// The event counter, and the backlog of each notification target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct EventOutbox {
     /// Sequence number to assign to the next event.
@@ -84,8 +84,8 @@ pub(super) fn enqueue(
     outbox.save(txn)
 }
 
-/// Removes a target's events with numbers below `end_number`. They were delivered, except for
-/// `dropped_numbers`, which the gateway gave up on. Removes at most
+/// Removes a target's events with numbers below `end_number`. The gateway has delivered these
+/// events, except for those in `dropped_numbers`, which it gave up on. Removes at most
 /// `EVENTS_REMOVED_PER_COMMAND_MAX` events, and leaves the rest for the next call.
 pub(super) fn remove_events(
     txn: &mut ObjectGroupTxn<'_>,

@@ -1,6 +1,9 @@
-//! Applies fences and watermarks to a metadata group. A fence is a numbered configuration change
-//! from group 0. A watermark is a gateway's report of which of its commands, stripes and reads have
-//! finished. Neither ever moves the group's state backwards.
+//! Applies fences and watermarks to an object metadata group. Neither ever moves the group's state
+//! backwards.
+//!
+//! A fence is a numbered change from the cluster configuration group (group 0). Each gateway works
+//! under a lease, and its watermark reports which of that lease's commands, stripes and reads have
+//! finished.
 
 use super::release::{advance_release_floor, queue_release};
 use super::{ObjectGroupTxn, dates, lease_row, malformed, pins, reject, slots, split, usage};
@@ -12,14 +15,14 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 
-/// Maximum number of recorded replies that one watermark command deletes. The next watermark
-/// command deletes the rest.
+/// Command replies are recorded so that retries get the same outcome. This is the maximum number of
+/// replies that one watermark command deletes. The next watermark command deletes the rest.
 const REPLIES_PRUNED_PER_COMMAND_MAX: usize = 8192;
-/// Number of most recently ended leases whose recorded replies are kept. If a stalled gateway's
-/// lease ended before these, the gateway can no longer learn the outcome of its commands.
+/// Recorded replies are kept for this many of the most recently ended leases. A stalled gateway
+/// whose lease ended earlier can no longer learn the outcome of its commands.
 const RETAINED_ENDED_LEASES_MAX: usize = 64;
-/// Number of cluster map epochs whose placement group slot moves are kept. They are needed to
-/// accept commits whose shards were written under an older map.
+/// The moves of placement group slots between disks are kept for this many cluster map epochs. They
+/// are needed to accept commits whose shards were written under an older map.
 const RETAINED_MOVE_EPOCHS_MAX: usize = 256;
 
 /// Applies a fence. Fences must arrive in order and without gaps; duplicates are ignored.
@@ -229,9 +232,9 @@ fn prune_replies(
 }
 
 /// Ends a lease. Commits under this lease are rejected from now on, and its holder's reads no
-/// longer delay the release of overwritten or deleted data. Its recorded replies are kept until
-/// `RETAINED_ENDED_LEASES_MAX` more leases have ended, so that retries of earlier commands still get their
-/// original outcome.
+/// longer delay the garbage collection of overwritten or deleted data. The lease's recorded replies
+/// are kept until `RETAINED_ENDED_LEASES_MAX` more leases have ended, so that retries of earlier
+/// commands still get their original outcome.
 fn end_lease(
     txn: &mut ObjectGroupTxn<'_>,
     fence_number: u64,

@@ -1,5 +1,6 @@
 //! Commands and queries used while importing a bucket from another store: adding and clearing
-//! [tombstones](super::tombstones), querying the import state of keys, and recording progress.
+//! [tombstones](super::tombstones), querying the import state of keys, and recording progress. A
+//! tombstone keeps the import from bringing back a key that a client has deleted.
 
 use super::tombstones::{self, Tombstone};
 use super::versions::{self, BucketAndKey};
@@ -98,8 +99,8 @@ pub(super) fn record_progress(
     bucket: BucketId,
     progress: &ImportProgress,
 ) -> Result<IndexReply, TableError> {
-    // Ignore stale progress: a gateway that no longer runs the import may still send a checkpoint
-    // after another gateway has finished the pass.
+    // Ignore stale progress. A gateway that no longer runs the import may still report progress
+    // after another gateway has finished the same pass over the source bucket.
     let progress_order = |progress: &ImportProgress| (progress.pass, progress.copied.is_done);
     if load_progress(table, bucket)?
         .is_none_or(|recorded| progress_order(&recorded) <= progress_order(progress))

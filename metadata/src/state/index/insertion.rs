@@ -20,7 +20,7 @@ pub(super) enum Insertion<'a> {
 #[allow(clippy::large_enum_variant)] // It lives on the stack for one command.
 pub(super) enum CheckedInsertion<'a> {
     Newest(&'a NewVersion, PriorVersions),
-    /// A copy from another store, and the null version that it replaces, if any.
+    /// A version copied from another store, and the null version that it replaces, if any.
     Placed(&'a Attributes, Option<FoundVersion>),
 }
 

@@ -1,5 +1,5 @@
-//! Progress of the group's lifecycle scan, stored in the group so that another gateway can resume
-//! the scan.
+//! Progress of a metadata group's lifecycle scan. It is stored in the group, so that another
+//! gateway can resume the scan.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;

@@ -1,6 +1,7 @@
-//! Lists a page of one group's keys in byte order, which is how S3 orders UTF-8 keys.
+//! Lists a page of one metadata group's object keys in byte order, which is how S3 orders UTF-8
+//! keys.
 //!
-//! Costs one seek per page plus one per common prefix: the keys under a common prefix are skipped,
+//! A page costs one seek, plus one per common prefix: the keys under a common prefix are skipped,
 //! not read.
 
 use super::slots;
@@ -70,10 +71,11 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
     }
 }
 
-/// Returns the row key at which the scan starts: the request's prefix for the first page, and
-/// otherwise the key just past the previous page's last entry. If `request.after` falls under a
-/// common prefix, all keys with that prefix are skipped: they would roll up into that common
-/// prefix, which sorts at or before `request.after`.
+/// Returns the row key at which the scan starts. For the first page, that is the request's prefix.
+/// Otherwise it is the key just past the previous page's last entry.
+///
+/// If `request.after` falls under a common prefix, all keys with that prefix are skipped. They
+/// would only produce that common prefix again, which sorts at or before `request.after`.
 fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) -> Vec<u8> {
     let Some(start_after) = &request.after else {
         return key_prefix.to_vec();

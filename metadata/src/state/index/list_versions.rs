@@ -18,12 +18,12 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
 
-/// Size in bytes at which a page is truncated. The entry limit alone is not enough, because tags
-/// can be long.
+/// Size in bytes at which a page is truncated. A limit on the number of entries is not enough,
+/// because object tags can be long.
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// Initial number of rows to read ahead when listing with a delimiter. The number is small, because
-/// rows under a common prefix are discarded. The readahead is multiplied by this number after each
-/// batch, and is reset at each common prefix.
+/// Initial number of rows to read ahead when listing with a delimiter. It is small, because rows
+/// under a common prefix are discarded. This constant is also the factor by which the readahead
+/// grows after each batch. The readahead is reset at each common prefix.
 const INITIAL_READAHEAD: usize = 4;
 
 pub(super) fn list(
@@ -111,7 +111,6 @@ struct ListedVersion {
 
 /// Iterates in order over either current or noncurrent versions, with readahead.
 struct VersionCursor {
-    /// Prefix of the row keys that this cursor visits.
     key_prefix: Vec<u8>,
     next_batch_start_key: Vec<u8>,
     buffered_rows: VecDeque<ListedVersion>,
@@ -210,8 +209,8 @@ struct MergingCursor<'a> {
     /// Used to compute `is_latest` for the key's remaining versions. `None` if the page does not
     /// start within a key's versions.
     resumed_key_and_newest_id: Option<(String, VersionId)>,
-    /// The key slots that this group owns, for skipping rows that a split has assigned to another
-    /// group.
+    /// The key slots (hash partitions of the object keys) that this group owns. Used to skip rows
+    /// that a split has assigned to another group.
     owned_slots: Option<KeySlotMap>,
 }
 
@@ -276,9 +275,9 @@ impl<'a> MergingCursor<'a> {
             (None, _) => None,
         };
         let Some(listing_marker_id) = listing_marker_id else {
-            // The listing marker names a null or imported version that has been deleted, so its
-            // position is unknown. Restart at the key's newest version: duplicates are better than
-            // omissions.
+            // The listing marker (`request.after`) names a null or imported version that has been
+            // deleted, so its position is unknown. Restart at the key's newest version: duplicates
+            // are better than omissions.
             self.current_cursor.seek(keys::object(bucket, key));
             self.noncurrent_cursor
                 .seek(keys::noncurrent_of_key(bucket, key));

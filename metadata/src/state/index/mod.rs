@@ -1,14 +1,16 @@
-//! State machine of metadata groups 1..n.
+//! State machine of the object metadata groups: the Raft groups 1..n, which store object metadata.
+//! (Group 0 stores the cluster configuration.)
 //!
 //! Every client command passes the same admission check: the sender's lease must be live, the
 //! command must have no recorded reply, and it must have been authorized against the latest bucket
 //! and user configuration. The command is then run. Its reply is recorded under its id, atomically
-//! with its changes, so that a retry gets the same reply and changes nothing.
+//! with its changes, so that a retry gets the same reply and changes nothing. A sender periodically
+//! publishes a *watermark*, below which all its commands have finished.
 //!
 //! **Which rejections are recorded.** A rejection is recorded if the same command could succeed
-//! later: a failed precondition, a missing upload, or a closed bucket (which may be reopened).
-//! Otherwise, a delayed duplicate of the command could succeed after the sender was told that it
-//! had failed.
+//! later: a failed precondition, a missing upload, or a bucket that is closed for deletion (it may
+//! be reopened). Otherwise, a delayed duplicate of the command could succeed after the sender was
+//! told that it had failed.
 //!
 //! Permanent rejections are not recorded, since a duplicate of the command is always rejected
 //! again: `StaleConfig` (config versions only increase), `LeaseEnded` (an ended lease is never
@@ -18,11 +20,10 @@
 //!
 //! Internal commands need no recorded reply, because repeating them is harmless:
 //!
-//! - Fences (changes propagated from the cluster configuration group), watermarks and lifecycle
-//!   progress only move forward.
+//! - Fences (changes propagated from group 0), watermarks and lifecycle progress only move forward.
 //! - Repair clears shard location overrides by compare-and-swap.
 //! - The backfills of the stripe index and of bucket usage resume from their stored position.
-//! - An event acknowledgement removes the events below a given number.
+//! - An event acknowledgement removes the notification events below a given sequence number.
 //! - A change to a replication task names the revision or attempt that it applies to.
 
 mod conditions;
@@ -179,7 +180,7 @@ pub fn apply_object_group_command(
         IndexCommand::CountShapes { limit } => shapes::count_next_batch(table, *limit),
         IndexCommand::RecordLifecycle(progress) => lifecycle::record_progress(table, progress),
         // Check the config version, so that a delayed duplicate of this command cannot remove the
-        // tombstones of a later import.
+        // deletion tombstones of a later bucket import.
         IndexCommand::ClearImport { .. } if envelope.config < head.config => {
             Ok(Err(IndexRejection::StaleConfig {
                 current: head.config,
@@ -244,7 +245,7 @@ pub fn apply_object_group_command(
     }
 }
 
-/// The number of the last fence that this group has committed.
+/// Returns the sequence number of the last fence that this group has committed.
 pub fn last_fence(table: &dyn Table) -> Result<u64, TableError> {
     Ok(GroupHead::load(table)?.last_fence)
 }
@@ -554,8 +555,8 @@ fn check_bucket_and_key(
     }
     let owns_key = |slots: slots::KeySlotMap| slots.owns_key(bucket, key.as_str());
     if !slots::KeySlotMap::load(txn.table, txn.head.group)?.is_none_or(owns_key) {
-        // Older releases cannot decode `KeyMoved`, so return it only after a split. A split implies
-        // that no older release is running.
+        // Older releases cannot decode `KeyMoved`, so return it only after a metadata group has
+        // been split. A split implies that no older release is running.
         let was_split = slots::last_split_version(txn.table)? > ConfigVersion(0);
         let rejection = if was_split {
             IndexRejection::KeyMoved

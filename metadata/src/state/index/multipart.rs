@@ -2,10 +2,11 @@
 //! turns an ordered list of parts into the object.
 //!
 //! After completion, the parts stay in their own table. The object's manifest references each part
-//! by its number and its `version` (the id of the command that stored the part). A row for the
-//! completed upload is kept until the object has been deleted and its data released. A repeated
-//! completion therefore gets the original reply, even under a new command id (as when a client
-//! retries after a lost response).
+//! by its number and its `version` (the id of the command that stored the part).
+//!
+//! A row for the completed upload is kept until the object has been deleted and its data freed. A
+//! repeated completion therefore gets the original reply, even under a new command id (as when a
+//! client retries after a lost response).
 
 use super::insertion::Insertion;
 use super::object::CurrentObject;
@@ -217,7 +218,7 @@ pub(super) fn complete(
     Ok(Ok(result))
 }
 
-/// Aborts the upload and queues its parts for release.
+/// Aborts the upload and queues its parts to be freed.
 pub(super) fn abort(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,

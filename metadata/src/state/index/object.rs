@@ -47,7 +47,7 @@ pub(super) fn put(
         stripes
     )?);
 
-    // Write the new stripe rows before any old data is released, because the release may modify the
+    // Write the new stripe rows before any old data is freed, because freeing it may modify the
     // same rows.
     let Some(insertion) = insertion else {
         reject!(current_object.check_replaceable(txn)?);
@@ -143,8 +143,8 @@ impl CurrentObject {
             })
     }
 
-    /// Rejects an unversioned command that would destroy a locked version, or a version that has a
-    /// (non-null) version id.
+    /// Rejects an unversioned command if the current version has a non-null version id, or is
+    /// protected by Object Lock. The command would destroy that version.
     pub(super) fn check_replaceable(
         &self,
         txn: &ObjectGroupTxn<'_>,
@@ -158,7 +158,7 @@ impl CurrentObject {
     }
 
     /// Replaces the object with `new_manifest`, or deletes the object if that is `None`. The old
-    /// version moves to `Space::ReplacedVersions`, and is released once no reader needs it.
+    /// version moves to `Space::ReplacedVersions`, and is freed once no reader needs it.
     pub(super) fn replace(
         self,
         txn: &mut ObjectGroupTxn<'_>,

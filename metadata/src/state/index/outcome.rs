@@ -1,13 +1,18 @@
 //! Reports the state of stripes, so that storage nodes can tell whether their shards are still
 //! needed.
 //!
-//! Invariant: [`StripeState::Garbage`] is final. A stripe is reported as garbage only if it has no
-//! row and can never be committed: the lease under which it was written has ended, or its `counter`
-//! is below that lease's watermark (see `stripes::check`). A stripe is never reported as garbage if
-//! its id names an unrelated metadata group, or a lease newer than any that this group knows.
+//! A stripe id contains a metadata group, the lease of the gateway that wrote the stripe, and a
+//! per-lease `counter`. The gateway publishes a *watermark*: it will commit no more stripes with a
+//! lower counter.
 //!
-//! After a split, each group's result covers only its own keys. A stripe is then garbage only if
-//! its original group and all of that group's descendants report it as garbage.
+//! Invariant: [`StripeState::Garbage`] is final. A stripe is reported as garbage only if it has no
+//! row and can never be committed: its lease has ended, or its `counter` is below the watermark
+//! (see `stripes::validate_stripes`). A stripe is never reported as garbage if its id names an
+//! unrelated metadata group, or a lease newer than any that this group knows.
+//!
+//! After a metadata group is split, each resulting group reports only on its own object keys. A
+//! stripe is then garbage only if its original group and all of that group's descendants report it
+//! as garbage.
 
 use super::slots;
 use crate::state::rows::{self, GroupHead, LeaseRow};

@@ -1,19 +1,20 @@
-//! Shard location overrides. A shard's *home* is the disk that its placement group assigns to it.
-//! If the shard is stored on another disk, an override records that disk. This module lists the
-//! stripes that have overrides, and clears an override once repair has moved the shard home.
+//! Shard location overrides. A placement group has one *slot* per shard index, and assigns a disk
+//! to each slot. That disk is the shard's *home*. If the shard is stored on another disk, an
+//! override records that disk. This module lists the stripes that have overrides, and clears an
+//! override once repair has moved the shard home.
 //!
 //! Invariant: a stripe has an index entry (`keys::overridden`) if and only if it has overrides, so
 //! these few stripes can be found without a full scan. (A stripe row written by an older release
 //! has no such entry until the row next changes.)
 //!
 //! An override is cleared by compare-and-swap, under two conditions. First, the override must still
-//! be the one that repair saw. Second, the shard's placement group slot must not have been
-//! reassigned since the map epoch in the command, so that the shard's home is still the disk on
-//! which repair stored it.
+//! be the one that repair saw. Second, the shard's slot must not have been reassigned since the
+//! cluster map epoch in the command. The shard's home is then still the disk on which repair stored
+//! it.
 //!
-//! If the slot has been reassigned, the override stays. The repair that fills the new home disk
-//! starts only after this metadata group has committed the reassignment, so it will still find the
-//! override.
+//! If the slot has been reassigned, the override stays. A later repair moves the shard to its new
+//! home. That repair starts only after this metadata group has committed the reassignment, so it
+//! will still find the override.
 
 use super::{ObjectGroupTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};
@@ -66,9 +67,9 @@ pub(super) fn clear(
     Ok(Ok(IndexSuccess::Done))
 }
 
-/// Updates the overrides of shards that were moved to another disk that is not their home either.
-/// Skips an override if the new disk is closed to new shards, or if the override has changed or
-/// been cleared in the meantime.
+/// Updates the overrides of shards that repair has moved from one non-home disk to another. Skips
+/// an override if the new disk is closed to new shards, or if the override has changed or been
+/// cleared in the meantime.
 pub(super) fn relocate_overrides(
     txn: &mut ObjectGroupTxn<'_>,
     shards: &[(DisplacedShard, DiskId)],

@@ -1,11 +1,13 @@
 //! Pins. A pin keeps an overwritten or deleted (*replaced*) object version readable for an open
-//! object handle, even after the release floor (the log index up to which replaced data may be
-//! freed) has passed it.
+//! object handle. Without a pin, the version is freed once the *release floor*, a log index,
+//! reaches the index at which the version was replaced.
 //!
-//! The first pin sets the version's `replaced_at_index` to [`PINNED_LOG_INDEX`], so the release queue skips
-//! the version. When the last pin is removed, the version is queued again as if it had just been
-//! replaced. A pin's id is the id of the command that added it, and the pin is removed when that
-//! command's lease ends.
+//! The first pin sets the version's `replaced_at_index` to [`PINNED_LOG_INDEX`], so the release
+//! queue (the queue of data to free) skips the version. When the last pin is removed, the version
+//! is queued again as if it had just been replaced.
+//!
+//! A pin's id is the id of the command that added it. The pin is removed when the lease of the
+//! gateway that sent this command ends.
 
 use super::{ObjectGroupTxn, check_bucket_and_key, lease_row, slots};
 use crate::state::keys::{self, tag};
@@ -64,9 +66,10 @@ pub(super) fn any_pins_exist(table: &dyn Table) -> Result<bool, TableError> {
     has_row_with_prefix(table, &keys::state(tag::PIN))
 }
 
-/// Removes the pins whose lease has ended, and those whose object key a split has moved to another
-/// group. Examines up to `row_budget` pins, beginning at the row key `start_key`. Returns the row key
-/// at which to continue, or `None` if no pins remain to be examined.
+/// Removes the pins whose lease has ended, and those whose object key now belongs to another
+/// metadata group after a split. Examines up to `row_budget` pins, beginning at the row key
+/// `start_key`. Returns the row key at which to continue, or `None` if no pins remain to be
+/// examined.
 pub(super) fn remove_stale(
     txn: &mut ObjectGroupTxn<'_>,
     start_key: &[u8],
@@ -119,8 +122,8 @@ fn remove_pin(
     };
     let log_index = txn.log_index;
     set_replaced_at_index(txn, version, row, log_index)?;
-    // Write the queue row directly. `queue_release` also frees queued items, and this function may
-    // have been called while an item is being freed.
+    // Write the queue row directly. Do not call `queue_release`: it also frees queued items, and
+    // this function may itself be running as part of freeing one.
     let queue_row = ReleaseQueueRow {
         item: ReleaseItem::Version(version),
         freed_count: 0,

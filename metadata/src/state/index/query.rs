@@ -1,5 +1,5 @@
-//! Queries of metadata groups 1..n. Every response has a row limit, which also bounds its size in
-//! bytes.
+//! Read-only queries of the object metadata groups (Raft groups 1..n). Every response has a row
+//! limit, which also bounds its size in bytes.
 
 use super::{
     dates, events, import, lifecycle, list, list_versions, outcome, overrides, release, repack,
@@ -28,8 +28,8 @@ const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// Listings omit an [`ACL_HEADER`] longer than this, so that a full page fits into a message.
 const LISTED_ACL_BYTES_MAX: usize = 1024;
 
-/// Executes a query on a view of the tables. `applied_index` is the last log index applied to the
-/// view.
+/// Executes a query on a snapshot of the tables. `applied_index` is the last log index that the
+/// snapshot reflects.
 pub fn query_object_group(
     table: &dyn Table,
     applied_index: u64,
@@ -256,8 +256,8 @@ fn query_object(
     row.map(|row| object_view(table, row, range)).transpose()
 }
 
-/// Looks up the current version of each key in `reads`, in order, and stops when the response is
-/// full.
+/// Looks up the current version of each key, in order, with the segments that overlap the key's
+/// byte range. Stops when the response is full.
 fn query_objects(
     table: &dyn Table,
     bucket: BucketId,
@@ -378,7 +378,7 @@ fn find_manifest(
     let current_row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
     let find_noncurrent = || match version_id {
         // The query has no version id, so the read started before versioning was enabled on the
-        // bucket. Its version is then the null version.
+        // bucket. The version being read is therefore the null version.
         None => {
             let null_version = versions::find(table, (bucket, key), Some(VersionRef::Null))?;
             Ok(null_version.map(|found_version| found_version.row))
@@ -448,7 +448,8 @@ pub(super) fn part_row(
         })
 }
 
-/// Returns up to `SEGMENTS_MAX` segments that overlap a byte range of the object.
+/// Returns up to `SEGMENTS_MAX` segments that overlap a byte range of the object. A segment is a
+/// contiguous range of the object that is stored in one stripe.
 fn segments_in_range(
     table: &dyn Table,
     manifest: &Manifest,

@@ -1,11 +1,11 @@
 //! Deferred release of overwritten and deleted (*replaced*) data. Data that was replaced at a log
 //! index stays readable until all gateways have finished the reads that they started before that
-//! index. The data's part rows and stripe space are then freed. Gateways report the progress of
-//! their reads in watermark commands.
+//! index. The data's part rows and stripe space are then freed. Each gateway holds a lease, and
+//! reports the progress of its reads in *watermark* commands.
 //!
 //! Each command does a bounded amount of this work, and later commands continue it. Whenever a
 //! command queues an item for release, it also frees a few rows of older items: slightly more rows
-//! than a typical item has. Thus the queue cannot grow without bound between watermarks.
+//! than a typical item has. Thus the queue cannot grow without bound between watermark commands.
 
 use super::{ObjectGroupTxn, pins, stripes};
 use crate::state::keys::{self, tag, upload_tag};
@@ -14,8 +14,9 @@ use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 
-/// Maximum number of rows freed by each fence or watermark command. A multipart part is always
-/// freed as a whole, which may exceed this limit.
+/// Maximum number of rows freed by each watermark command, and by each fence (a change propagated
+/// from the cluster configuration group). A multipart part is always freed as a whole, which may
+/// exceed this limit.
 const ROWS_FREED_PER_WATERMARK: usize = 256;
 /// Maximum number of rows freed each time a command queues an item for release.
 const ROWS_FREED_PER_QUEUED_ITEM: usize = 4;
@@ -48,7 +49,7 @@ pub(super) fn advance_release_floor(txn: &mut ObjectGroupTxn<'_>) -> Result<(), 
     let live_leases = leases
         .values()
         .filter(|lease| lease.ended_by_fence.is_none());
-    // With no live lease there are no readers, so everything queued so far can be freed.
+    // With no live lease, no gateway is reading, so everything queued so far can be freed.
     let release_floor = live_leases
         .map(|lease| lease.watermark.reads_below)
         .min()
@@ -171,8 +172,8 @@ fn free_version(
     else {
         return Ok(None);
     };
-    // The version was pinned after it was queued, so drop it from the queue. Removing its last pin
-    // queues it again.
+    // The version was pinned by an open object handle after it was queued, so drop it from the
+    // queue. Removing its last pin queues it again.
     if replaced_at_index > txn.head.release_floor {
         *row_budget = row_budget.saturating_sub(1);
         return Ok(None);

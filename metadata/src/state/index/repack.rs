@@ -20,7 +20,8 @@ use tenfour_types::{
 const SCANNED_ROWS_MAX: u32 = 1000;
 /// A small object that spans more shards than this is repacked.
 const SHARDS_PER_OBJECT_MAX: u32 = 2;
-/// A well-packed object uses at most this multiple of its size on disk, plus `SPACE_ALLOWANCE_BYTES`.
+/// A well-packed object's disk usage is at most this multiple of its size, plus
+/// `SPACE_ALLOWANCE_BYTES`.
 const SPACE_AMPLIFICATION_MAX: u64 = 3;
 const SPACE_ALLOWANCE_BYTES: u64 = 16 << 10;
 
@@ -41,8 +42,8 @@ pub(super) fn find_candidates(
             return Ok(ScanControl::Stop);
         }
         (row_count, last_key) = (row_count + 1, Some(row_key.to_vec()));
-        // `parse_version` below skips pointer rows, which hold no version but only locate a key's
-        // null version.
+        // Some rows hold no version and only point to a key's null version. `parse_version` below
+        // skips them.
         let is_owned = owned_slots
             .as_ref()
             .is_none_or(|owned_slots| owned_slots.owns_object_row(row_key));
@@ -51,7 +52,7 @@ pub(super) fn find_candidates(
                 attributes,
                 manifest,
             } = VersionRow::decode(value)?;
-            // Skip SSE-C objects: only the client has their key.
+            // Skip SSE-C objects: only the client has their encryption key.
             let is_sse_c = attributes
                 .encryption
                 .is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
@@ -87,21 +88,21 @@ pub(super) fn find_candidates(
     Ok(page)
 }
 
-/// Whether the object spans too many shards, or its share of the stripe's disk space is too large.
-/// Its share is its fraction of the stripe's live bytes.
+/// Whether the object spans too many shards, or uses too much disk space. The stripe's disk space
+/// is divided among its live objects, in proportion to their sizes.
 ///
-/// Both are measured as if the stripe had the full 10+4 shards, even if it is shortened (has fewer
-/// shards), for two reasons. First, an object that is alone in a shortened stripe wastes less
-/// space, but is still worth repacking. Second, repacking cannot reduce the higher parity overhead
-/// of a small cluster's stripes.
+/// The shard count and the disk space are computed as if the stripe had the full 10+4 shards, even
+/// if it is shortened (has fewer shards). There are two reasons. First, an object that is alone in
+/// a shortened stripe wastes less space, but is still worth repacking. Second, repacking cannot
+/// reduce the higher parity overhead of a small cluster's stripes.
 fn is_poorly_packed(
     Extent { offset, bytes, .. }: &Extent,
     row: &StripeRow,
     object_bytes_max: u32,
 ) -> bool {
     let data_bytes = row.data_bytes as usize;
-    // If the stripe's actual shards are as large as the largest small object, use their size
-    // instead of the 10+4 size: repacking could not make the object span fewer shards.
+    // If the stripe's actual shard size is at least `object_bytes_max`, use it instead of the 10+4
+    // shard size: repacking could not make the object span fewer shards.
     let shard_bytes = match row.shard_bytes() {
         shard_bytes if shard_bytes >= object_bytes_max as usize => shard_bytes,
         _ => Shape::FULL.shard_bytes(data_bytes),

@@ -2,9 +2,13 @@
 //! needs replicating. The queue has no size limit, so nothing is lost however long the destination
 //! is unavailable.
 //!
+//! Each queued version has one *task*, which a replication worker claims and then completes or
+//! fails. A bucket's *backlog* row holds its task counts, its last error and the progress of its
+//! scan for existing versions.
+//!
 //! Invariant: a version has a pending or failed task if and only if its manifest has the
 //! replication status `PENDING` or `FAILED`. A version without a replication status has no rows in
-//! the queue, so no lookup is needed for it.
+//! the queue, so the queue need not be searched for it.
 
 pub(super) use super::replication_queue::{list_backlogs, list_tasks};
 
@@ -90,7 +94,8 @@ fn change_task(
             attempt,
         } => {
             let is_current_revision = revision.as_ref().is_none_or(is_pending_at_revision);
-            // Also accept a retransmitted claim: the task then already holds this claim's attempt.
+            // Also accept a retransmitted claim. In that case, `task.attempt` already equals the
+            // attempt in this claim.
             let can_claim = |task: &Task| {
                 (is_current_revision && task.attempt == *expected)
                     || task.attempt.as_ref() == Some(attempt)
@@ -113,8 +118,8 @@ fn change_task(
                 ReplicationStatus::Completed
             } else {
                 // The task changed after the worker read it, so the worker sent outdated attributes
-                // to the destination. They may have overwritten current ones that another worker
-                // sent, so queue the version again.
+                // to the destination. Those may have overwritten newer attributes sent by another
+                // worker, so queue the version again.
                 enqueue(txn, object, &mut row, *now_ms)?;
                 ReplicationStatus::Pending
             }
@@ -207,7 +212,8 @@ fn enqueue_existing_versions_batch(
     })
 }
 
-/// Removes the next batch of tasks. After the last batch, also removes the backlog row.
+/// Removes the next batch of the bucket's tasks. After the last batch, also removes its backlog
+/// row.
 fn discard_batch(txn: &mut ObjectGroupTxn<'_>, bucket: BucketId) -> Result<(), TableError> {
     let tasks = queue::first_tasks(txn.table, bucket, BATCH_VERSIONS)?;
     for task in &tasks {

@@ -29,7 +29,9 @@ pub(super) fn on_attributes_changed(
     object: (BucketId, &ObjectKey),
     row: &mut VersionRow,
 ) -> Result<(), TableError> {
-    // After a failover, a replicated bucket has replicas. Every configuration starts with a scan.
+    // A version that was received by replication is queued only if this bucket replicates too, as
+    // it may after a failover. Every replication configuration starts a scan, so such a bucket has
+    // a nonzero `scan_id`.
     let is_replicated = is_replication_source(&row.manifest)
         || (is_replica(&row.manifest) && queue::load_backlog(txn.table, object.0)?.scan_id != 0);
     if !is_replicated {
@@ -40,14 +42,15 @@ pub(super) fn on_attributes_changed(
 }
 
 /// Approximates the time of the current change: returns the later of the version's modification
-/// time and the cluster time. The cluster time lags by up to half a minute, so for a new version
-/// the result is its modification time.
+/// time and the cluster time (the clock stored in the replicated state). The cluster time lags by
+/// up to half a minute, so for a new version the result is its modification time.
 fn change_time_ms(txn: &ObjectGroupTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
     Ok(cluster_time(txn.table)?.max(row.manifest.modified_ms))
 }
 
-/// Removes a version's replication task and its recorded version id at the destination. Called when
-/// the version is deleted, or when a split has moved it to another group.
+/// Removes a version's replication task, and the stored id that the destination assigned to the
+/// version. Called when the version is deleted, or when a split has moved it to another metadata
+/// group.
 pub(super) fn on_version_removed(
     txn: &mut ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &str),
@@ -81,9 +84,9 @@ pub(super) fn is_replica(manifest: &Manifest) -> bool {
     ReplicationStatus::from_headers(&manifest.headers) == Some(ReplicationStatus::Replica)
 }
 
-/// Queues a version as pending, with the current log index as the task's revision. An existing task
-/// keeps the time at which it was first queued, and its current attempt (a worker's claim). Updates
-/// the replication status in `row`; the caller must write `row` to the table.
+/// Queues a version as pending, with the current log index as the task's revision. If the version
+/// already has a task, the new task keeps its original queueing time and its `attempt` (a worker's
+/// claim on it). Updates the replication status in `row`; the caller must write `row` to the table.
 pub(super) fn enqueue(
     txn: &mut ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),

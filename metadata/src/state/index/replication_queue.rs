@@ -1,5 +1,6 @@
-//! The rows of the replication queue: tasks, an index of tasks by age, the version ids assigned by
-//! the destination, and each bucket's task counts.
+//! The rows of the bucket replication queue: one task per queued object version, an index of tasks
+//! by age, the version ids assigned by the destination, and each bucket's backlog (its task
+//! counts).
 
 use crate::state::index::slots;
 use crate::state::keys::{self, tag};
@@ -215,8 +216,8 @@ pub(super) fn update_backlog(
 ) -> Result<(), TableError> {
     let mut backlog = load_backlog(table, bucket)?;
     update(&mut backlog);
-    // Clear the last error once no task is pending: no worker runs for an empty queue, so none
-    // would clear it.
+    // Clear the last error once no task is pending. No worker runs for an empty queue, so nothing
+    // else would clear the error.
     if backlog.pending.versions == 0 {
         backlog.error.clear();
     }
@@ -338,9 +339,9 @@ pub(super) fn list_tasks(
 
 /// Returns a page of pending tasks, each with its pagination cursor (a row key of the age index).
 ///
-/// An age index entry only selects an object key. The task returned for it is that key's oldest
-/// pending version that is not yet in the page. Versions must be sent oldest first, because a
-/// destination that assigns its own ids orders them by arrival.
+/// An age index entry selects only the object key, not the version. For each entry, the page gets
+/// that key's oldest pending version that is not yet in the page. Versions must be sent oldest
+/// first, because a destination that assigns its own ids orders them by arrival.
 fn pending_tasks(
     table: &dyn Table,
     bucket: BucketId,

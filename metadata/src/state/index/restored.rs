@@ -1,9 +1,9 @@
-//! Adjusts a restored metadata group, so that its rows point to where the shards actually are.
+//! Adjusts a metadata group that was restored from a backup, so that its rows point to where the
+//! shards actually are.
 //!
-//! Shards that moved between the backup and the loss of the metadata are not where the restored map
-//! expects them. Also, shards on disk may belong to a stripe that has no row, for two reasons that
-//! must be told apart: the stripe was written after the backup, or it was released before the
-//! backup.
+//! Shards that moved after the backup are not where the restored cluster map expects them. Also, a
+//! shard on disk may belong to a stripe that has no row. Such a stripe was either written after the
+//! backup or freed before it, and the two cases must be told apart.
 
 use super::outcome::state_without_row;
 use super::secondary_index;
@@ -26,8 +26,8 @@ pub fn replace_overrides(
     rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), &new_row)
 }
 
-/// Whether a stripe without a row was abandoned or released before the backup, and so is garbage
-/// rather than newer data.
+/// Whether a stripe without a row was abandoned or freed before the backup. If so, it is garbage,
+/// and not data that was written after the backup.
 pub fn is_garbage(table: &dyn Table, stripe: StripeId) -> Result<bool, TableError> {
     Ok(state_without_row(&rows::leases(table)?, stripe) == StripeState::Garbage)
 }

@@ -1,11 +1,12 @@
 //! Secondary index of the stripe table, which lets a node find the stripes of a disk without a full
-//! scan.
+//! scan. An index entry pairs a *selector* (the search key, such as a placement group) with a
+//! stripe id.
 //!
 //! Invariant: once
-//! [`BuildStripeIndex`](tenfour_metadata_client::api::index::IndexCommand::BuildStripeIndex) has covered
-//! the whole table, the index matches the rows exactly. From the first `BuildStripeIndex` command on,
-//! every row change also updates the index. The index does not exist before that command, because a
-//! replica that runs an older release would not maintain it.
+//! [`BuildStripeIndex`](tenfour_metadata_client::api::index::IndexCommand::BuildStripeIndex) has
+//! covered the whole table, the index matches the rows exactly. From the first `BuildStripeIndex`
+//! command on, every row change also updates the index. The index does not exist before that
+//! command, because a replica that runs an older release would not maintain it.
 
 use super::ObjectGroupTxn;
 use crate::state::keys::{self, tag};
@@ -16,12 +17,13 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{PlacementGroupId, StripeId, StripeRow};
 
-/// Minimum number of index entries that the first attempt of a query reads per selector. With many
+/// Lower bound on the per-selector entry limit in the first pass of `scan_index_page`. With many
 /// selectors, a few entries from each are enough to fill a page.
 const ENTRIES_PER_SELECTOR_MIN: usize = 16;
 
-/// Returns the selectors (index keys) under which a stripe row is indexed: its placement group and,
-/// for each override, the overridden placement group slot and the disk that holds the shard.
+/// Returns the selectors under which a stripe row is indexed. One is its placement group. Each
+/// override (a shard that is not on its assigned disk) adds two more: the shard's slot in the
+/// placement group, and the disk that holds the shard.
 fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     let overrides = row.overrides.iter();
     let override_selectors = overrides.flat_map(|entry| {
@@ -53,9 +55,8 @@ pub fn is_stripe_index_complete(table: &dyn Table) -> Result<bool, TableError> {
     Ok(backfill_progress(table)? == Some(None))
 }
 
-/// Maintains the `keys::overridden` entry, which flags a stripe that has shards on other disks than
-/// the assigned ones (overrides). Writes the entry if `new_row` has overrides, and removes it if
-/// only `old_row` had any.
+/// Maintains the `keys::overridden` entry, which flags a stripe that has overrides. Writes the
+/// entry if `new_row` has overrides, and removes it if only `old_row` had any.
 fn update_override_marker(
     table: &mut dyn TableMut,
     old_row: Option<&StripeRow>,
@@ -227,9 +228,9 @@ fn scan_index_page(
     }
 }
 
-/// Scans at most `per_selector_limit` entries per selector. If that limit cuts off any selector,
-/// the page ends at the lowest stripe id at which a selector was cut off, so that the page is
-/// complete up to that id.
+/// Scans at most `per_selector_limit` entries per selector. If a selector has more entries than
+/// that, the page ends at its last scanned stripe id. If several do, it ends at the lowest such id.
+/// The page is thus complete up to its end.
 fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],
@@ -249,8 +250,9 @@ fn scan_selectors(
                 return Ok(ScanControl::Stop);
             };
             if entry_selector != selector {
-                // The scan has reached the entries of `entry_selector`, so the requested selectors
-                // that sort before it have no further entries. Skip them in one step.
+                // The scan has reached the entries of `entry_selector`. Requested selectors that
+                // sort before `entry_selector` therefore have no further entries, so skip them all
+                // at once.
                 next_position = selectors
                     .partition_point(|selector| *selector < entry_selector)
                     .max(position + 1);

@@ -1,5 +1,6 @@
-//! Counts the stripe rows of each shape (number of data and parity shards), so that a small cluster
-//! knows without a scan whether any stripe has too many data shards to survive the loss of a node.
+//! Counts the stripe rows of each shape (number of data and parity shards). In a small cluster, a
+//! stripe with too many data shards cannot survive the loss of a node. The counts show without a
+//! scan whether such stripes exist.
 //!
 //! Invariant: the counts cover exactly the rows up to `ShapeCounter::cursor`, or all rows once
 //! counting is complete. Nothing is stored before the first `CountShapes` command. That command is
@@ -18,7 +19,6 @@ const ROWS_COUNTED_PER_QUERY_MAX: u32 = 512;
 #[derive(Default, Serialize, Deserialize)]
 struct ShapeCounter {
     counts: ShapeCounts,
-    /// The last row that was counted.
     cursor: Option<StripeId>,
     is_complete: bool,
 }
@@ -46,7 +46,7 @@ impl ShapeCounter {
     }
 }
 
-/// Counts the next batch of rows.
+/// Counts the next batch of stripe rows, and stores the counts.
 pub(super) fn count_next_batch(
     table: &mut dyn TableMut,
     limit: u32,

@@ -1,5 +1,6 @@
-//! Key ownership. Each object key hashes to a key slot, and group 0 assigns each key slot to one
-//! metadata group, which stores that slot's keys.
+//! Key ownership. Each object key hashes to a key slot. Metadata group 0, which holds the cluster
+//! configuration, assigns each key slot to one of the other metadata groups. That group stores the
+//! slot's keys.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -7,8 +8,7 @@ use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, ConfigVersion, MetaGroupId, key_slot};
 
-/// The metadata group that owns each key slot, as of the last group 0 change that this group
-/// applied.
+/// The owner of each key slot, as of the last assignment that this metadata group has applied.
 pub(super) struct KeySlotMap {
     group: MetaGroupId,
     /// One big-endian `u16` group id per slot.
@@ -92,7 +92,7 @@ pub(super) fn may_hold_stripes_of(
     Ok(origin_group_id == own_group_id || ancestors(table)?.contains(&origin_group_id))
 }
 
-/// Returns the groups from which this one was split, directly or indirectly.
+/// Returns the metadata groups from which this one was split, directly or indirectly.
 pub(super) fn ancestors(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::ANCESTORS))?.unwrap_or_default())
 }
@@ -102,7 +102,7 @@ pub(super) fn ancestors(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableErro
 pub(super) struct LeavingKeys {
     /// The group that will own the keys.
     pub(super) child: MetaGroupId,
-    /// The key slots that move, sorted.
+    /// Sorted.
     pub(super) slots: Vec<u16>,
 }
 

@@ -1,15 +1,15 @@
 //! Metadata group splits: half of the parent group's keys move to a new child group. Both groups
 //! start with all rows that the parent had at the time of the split.
 //!
-//! The split takes effect at the fence
-//! [`Fence::Split`](tenfour_metadata_client::api::index::Fence::Split), an entry in the parent's
-//! log. Every replica makes a copy of the parent's tables, and applies the parent's log entries to
-//! the copy up to that fence. [`convert_to_child_tables`] then turns the copy into the child's tables. Afterwards
-//! each group trims (removes) the rows of the other group's keys.
+//! The split takes effect at [`Fence::Split`](tenfour_metadata_client::api::index::Fence::Split),
+//! an entry in the parent's Raft log. Every replica makes a copy of the parent's tables, and
+//! applies the parent's log entries to the copy up to that entry. [`convert_to_child_tables`] then
+//! turns the copy into the child's tables. Afterwards each group trims (removes) the rows of the
+//! other group's keys.
 //!
 //! A stripe may hold objects of both groups. Both groups then have a row for that stripe. The
 //! stripe keeps its id, which names the parent group. A shard is garbage only when neither group
-//! needs it, so stripe state queries go to the parent and all its descendants.
+//! needs it, so storage nodes ask the parent and all its descendants before they delete one.
 
 use super::release::queue_release;
 use super::slots::{self, KeySlotMap, LeavingKeys};
@@ -23,8 +23,8 @@ use tenfour_metadata_client::api::index::{IndexReply, IndexSuccess, STRIPES_MAX}
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, MetaGroupId};
 
-/// Trimming frees an object's extents immediately if there are at most this many. Larger objects go
-/// through the release queue, like overwritten or deleted versions.
+/// Trimming frees an object's extents immediately if there are at most this many. Larger objects
+/// are queued and freed gradually, like overwritten or deleted versions.
 const INLINE_RELEASE_EXTENTS_MAX: usize = 4;
 
 /// Progress of removing the rows whose keys belong to another group.
@@ -177,7 +177,7 @@ pub fn group_of_tables(table: &dyn Table) -> Result<MetaGroupId, TableError> {
     Ok(GroupHead::load(table)?.group)
 }
 
-/// Whether the usage of the keys that will move to `child` has been fully counted.
+/// Whether the usage of the keys that will leave for `child` has been fully counted.
 pub fn is_moving_usage_counted(table: &dyn Table, child: MetaGroupId) -> Result<bool, TableError> {
     let is_for_child =
         LeavingKeys::load(table)?.is_some_and(|leaving_keys| leaving_keys.child == child);
@@ -269,7 +269,8 @@ fn trim_versions(
     )?;
     for (row_key, value) in unowned_rows {
         txn.table.remove(Space::Objects, &row_key);
-        // Null version pointers and import tombstones have no data to release.
+        // Rows that are not versions have no data to free. They are pointers to a key's null
+        // version, or tombstones of a bucket import.
         let Some((bucket, key)) = keys::parse_version(&row_key) else {
             continue;
         };

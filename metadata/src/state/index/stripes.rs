@@ -1,20 +1,22 @@
 //! The stripe table. A row is created by the first commit that references the stripe, and removed
 //! with the last reference.
 //!
-//! Invariant: a row's `live_bytes` is the total length of all extents that reference it, from
-//! objects, parts and replaced versions not yet released. No row has zero live bytes. (The
-//! `live_bytes` value that a gateway sends in its command is ignored.)
+//! Invariant: a row's `live_bytes` is the total length of all extents that reference it. These
+//! extents belong to objects, to parts, and to overwritten or deleted versions that are not yet
+//! freed. No row has zero live bytes. (The `live_bytes` value that a gateway sends in its command
+//! is ignored.)
 //!
 //! **Late commits.** A gateway may have written a commit's shards under a cluster map that is older
-//! than the one this metadata group has applied. If a slot of the stripe's placement group has
-//! moved to another disk since then, repair of that slot may already have finished without copying
-//! this shard. Such a shard therefore gets an override, which points to the disk that it was
-//! written to.
+//! than the one this metadata group has applied. Since then, a slot (shard position) of the
+//! stripe's placement group may have moved to another disk. Repair of that slot may even have
+//! finished, without copying the new shard. Such a shard therefore gets an *override*: a note in
+//! the row of the disk that it was written to.
 //!
-//! Fences carry each epoch's slot moves. The metadata group keeps the moves of the last
-//! `RETAINED_MOVE_EPOCHS_MAX` epochs that had any, and rejects commits whose map is older than those epochs.
-//! It also rejects a commit with a shard on a disk that has since been emptied and closed to new
-//! shards, because that disk may leave the cluster at any moment.
+//! The cluster configuration group sends each map epoch's slot moves to this group. This group
+//! keeps the moves of the last `RETAINED_MOVE_EPOCHS_MAX` epochs that had any, and rejects commits
+//! whose map is older than those epochs. It also rejects a commit with a shard on a disk that has
+//! since been emptied and closed to new shards, because that disk may leave the cluster at any
+//! moment.
 
 use super::{ObjectGroupTxn, malformed, reject, secondary_index, shapes, slots};
 use crate::state::keys;

@@ -1,8 +1,10 @@
-//! Import tombstones, which keep a running import from undoing changes that clients have made.
+//! Import tombstones. An import copies a bucket from another S3 store (the source store).
+//! Tombstones keep a running import from undoing changes that clients have made.
 //!
 //! While a bucket is being imported, a key that has no versions in this cluster is looked up in the
 //! source store. An active tombstone disables that lookup for one key, so that a deleted key stays
-//! deleted. Tombstones are in the objects table, so they move with their keys in a split.
+//! deleted. Tombstones are in the objects table, so they move with their keys when a metadata group
+//! is split.
 //!
 //! Before a change that may be rejected, the gateway adds a deferred tombstone, which has no effect
 //! yet. If the change succeeds, it updates that tombstone in the same commit. A change never
@@ -65,8 +67,8 @@ pub(super) fn has_client_changes(
 }
 
 /// Updates the key's tombstone if `command` has deleted a version permanently, or changed the tags
-/// or Object Lock settings of an imported version. Does nothing if the key has no tombstone, or an
-/// active one.
+/// or Object Lock settings of an imported version. Does nothing if the key has no tombstone, or if
+/// its tombstone is already active.
 pub(super) fn update_after_command(
     table: &mut dyn TableMut,
     command: &IndexCommand,

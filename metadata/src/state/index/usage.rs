@@ -66,8 +66,8 @@ fn load_progress_by_tag(
     rows::get(table, Space::State, &keys::state(tag))
 }
 
-/// Returns each bucket's usage, from the state rows whose key starts with `tag`: either the group's
-/// own usage, or that of the keys that a split will move.
+/// Returns each bucket's usage, from the state rows whose key starts with `tag`. The tag selects
+/// either the group's own usage, or the usage of the keys that a split will move to another group.
 fn load_all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
     let mut usage_rows = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {

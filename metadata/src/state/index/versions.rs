@@ -5,9 +5,11 @@
 //! delete markers are stored in a separate range of row keys, newest first for each object key.
 //!
 //! Invariant: if an object key has versions but no current object, its newest version is a delete
-//! marker. An object key has at most one null version. While the null version is noncurrent, a
-//! separate pointer row locates it, because its row key cannot be derived from the version id
-//! `null`. Noncurrent imported versions have pointer rows for the same reason.
+//! marker. An object key has at most one null version.
+//!
+//! While the null version is noncurrent, a separate pointer row locates it, because its row key
+//! cannot be derived from the version id `null`. Versions imported from another store keep that
+//! store's (*foreign*) ids. While noncurrent, they have pointer rows for the same reason.
 
 use super::conditions::check_precondition;
 use super::dates::cluster_time;
@@ -104,7 +106,7 @@ fn newest_noncurrent_id(
     Ok(newest_id)
 }
 
-/// The existing versions of an object key that adding a new version replaces or makes noncurrent.
+/// The existing versions of an object key that a new version will replace or make noncurrent.
 pub(super) struct PriorVersions {
     newest: Option<FoundVersion>,
     /// The key's null version. Set only if the new version will replace it, and it is not `newest`.
@@ -460,8 +462,8 @@ pub(super) fn change_attributes(
             {
                 return Ok(Err(IndexRejection::PreconditionFailed));
             }
-            // Bypass governance mode: the import's source store has already authorized any
-            // shortening of the retention.
+            // Bypass governance mode: the store that this version was imported from has already
+            // authorized any shortening of the retention.
             if !attributes.can_change_retention(*retention, cluster_time(txn.table)?, true) {
                 return Ok(Err(IndexRejection::Locked));
             }
@@ -510,8 +512,8 @@ fn check_delete_conditions(
     let tags_match = |tags: &Vec<_>| {
         found_version.is_none_or(|found_version| found_version.row.attributes.tags == *tags)
     };
-    // Only lifecycle rules set `is_noncurrent` and `is_only_version`. As in S3, lifecycle rules do
-    // not delete a version until it has been replicated.
+    // Only lifecycle rules set the conditions `is_noncurrent` and `is_only_version`. As in S3,
+    // lifecycle rules do not delete a version until it has been replicated.
     let awaits_replication = (conditions.is_noncurrent || conditions.is_only_version)
         && found_version.is_some_and(|found_version| {
             replication_hooks::is_awaiting_replication(&found_version.row.manifest)
@@ -615,7 +617,7 @@ pub(super) fn delete_permanently(
     row.put(txn.table, new_row_key)
 }
 
-/// Removes a version and queues its data for release, without making another version current.
+/// Removes a version and queues its data to be freed, without making another version current.
 fn remove_version_row(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
@@ -679,8 +681,8 @@ fn remove_noncurrent(txn: &mut ObjectGroupTxn<'_>, object: BucketAndKey<'_>, id:
 
 /// Queues a removed version's data, to be freed once no reader needs it.
 ///
-/// Must be called at most once per command, since it always queues with ordinal 0. That holds
-/// because a command removes at most one version.
+/// Call this at most once per command: a second call would use the same row key in the release
+/// queue. No command removes more than one version.
 pub(super) fn queue_version_release(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,

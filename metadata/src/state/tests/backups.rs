@@ -277,8 +277,8 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
         .run(finish_backup_command(first_full_backup, 10, true, 0))
         .unwrap();
     let snapshot = group_0.table.clone();
-    // Go back to the earlier tables, as a restore of the incremental backup would. They do not list
-    // the second full backup, although the incremental backup depends on it.
+    // Go back to the earlier tables, as a restore of the incremental backup would. Those tables do
+    // not list the second full backup, although the incremental backup depends on it.
     let (second_full_backup, incremental_backup) =
         (group_0.start_backup(true), group_0.start_backup(false));
     group_0.table = snapshot;
@@ -414,7 +414,7 @@ fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
     for (group, replica) in groups.into_iter().zip(&mut group_replicas) {
         group_0.deliver_pending_fences(group, replica);
     }
-    // The second group receives no further fences.
+    // The second group receives no further fences (configuration changes propagated from group 0).
     group_0.register(1, &[11]).unwrap();
     group_0.deliver_pending_fences(groups[0], &mut group_replicas[0]);
     let last_fence_number = |replica: &super::Replica| last_fence(&replica.table).unwrap();

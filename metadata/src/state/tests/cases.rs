@@ -1,5 +1,9 @@
 //! Scenario tests for the state machine of the metadata groups that store objects (all but group
 //! 0). Each test covers one rule.
+//!
+//! A command id is a gateway's lease and a sequence number. A *watermark* is a gateway's report
+//! that its commands and stripes below given numbers have finished. A *fence* is a numbered
+//! configuration change that group 0 propagates to the other groups.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess, SlotMove};
@@ -437,8 +441,8 @@ fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
         [(3, 77), (9, 90), (13, 78)],
         "the command's own overrides should be kept"
     );
-    // The group keeps only the most recent slot moves. A commit whose epoch predates them is
-    // rejected, and the reply is not recorded.
+    // The metadata group keeps only the most recent moves of placement group slots. A commit whose
+    // map epoch predates them is rejected, and the reply is not recorded.
     for epoch in 10..10 + 256 {
         apply_moves(&mut replica, epoch, vec![slot_move(7, 0, 1, 2)]);
     }

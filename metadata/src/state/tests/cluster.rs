@@ -553,8 +553,8 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
     let initial_map = cluster_map(&group_0.table).unwrap();
     assert_eq!(initial_map.healthy_group_count(), 64);
 
-    // Marking a node down, and bringing it back up by registering it again, moves no placement
-    // group slots.
+    // Marking a node down moves no placement group slots (the assignments of shard positions to
+    // disks). Neither does bringing the node back up by registering it again.
     let set_state = |node, state| ClusterCommand::SetNodeState {
         node: NodeId(node),
         state,
@@ -580,9 +580,9 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
         initial_map.groups
     );
 
-    // Node 15 registers but is not yet admitted. Then disk 2 is marked as failed (`Poisoned`). The
-    // disk loses all its placement group slots, and fences carry those slot moves to the other
-    // metadata groups.
+    // Node 15 registers, but an operator has not yet admitted it to the cluster. Then disk 2 is
+    // marked as failed (`Poisoned`). The disk loses all its placement group slots, and fences carry
+    // those slot moves to the other metadata groups.
     let mut replica = empty_replica(GROUP);
     group_0.deliver_pending_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();
@@ -613,7 +613,7 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
         "expected at least 64 slot moves in the fences, found {moves_in_fences}"
     );
     // A failed disk is never used again. If its node still lists it when registering, the node
-    // rejoins with only its other disks.
+    // rejoins with only its other disks. The new disk 16 awaits admission (`Held`).
     group_0.run(set_state(2, NodeState::Down)).unwrap();
     group_0.register(2, &[2, 16]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();

@@ -159,8 +159,8 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
         DONE
     );
 
-    // Removing a bucket or shrinking its lifecycle rules frees exactly the bytes that they counted
-    // against the owner's settings limit.
+    // Removing a bucket, or shrinking its lifecycle rules, frees exactly the bytes that were
+    // counted against the owner's settings limit.
     remove_bucket(&mut group_0, team_buckets[0]);
     assert_eq!(
         set_bucket_document(

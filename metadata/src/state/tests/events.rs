@@ -95,7 +95,8 @@ fn events_are_queued_per_target_in_commit_order() {
     assert_eq!(event_numbers(query_events(&replica, "one", 2)), [0, 2]);
     assert_eq!(event_numbers(query_events(&replica, "on", 9)), [3]);
 
-    // A dropped event is counted once, when it is removed from the backlog.
+    // An event that was dropped instead of delivered is counted only once, even if the command that
+    // removes it is repeated.
     remove_events(&mut replica, "one", 3, "", &[2, 4]);
     remove_events(&mut replica, "one", 3, "", &[2, 4]);
     remove_events(&mut replica, "two", 0, "target unreachable", &[1]);

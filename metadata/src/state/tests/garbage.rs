@@ -50,8 +50,8 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         [referenced_state.clone(), StripeState::Undecided]
     );
 
-    // Publish a watermark by which lease 1 promises to commit no more stripe ids below 4000. Any
-    // such id without a row is then garbage.
+    // Lease 1 publishes a watermark: a promise to commit no more stripes with a counter below 4000.
+    // Any such stripe without a row is then garbage.
     replica.publish_watermark(1, 4, 0).unwrap();
     let stripe_ids = [
         stripe_id(1, 3000),

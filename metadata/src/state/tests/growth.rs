@@ -1,5 +1,6 @@
 //! Tests of admitting, draining, replacing and removing nodes, and of how these operations affect
-//! placement group slots and in-flight commits.
+//! in-flight commits and placement group slots. A slot assigns one shard position of a placement
+//! group to a disk.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -326,9 +327,9 @@ fn unrepaired_slots_return_to_readmitted_node() {
     assert_eq!(rebalance(&mut group_0), 0);
 }
 
-/// A commit may be based on an old map, in which a drained node still had slots. After `CloseNodeToWrites`,
-/// a commit that places a shard on that node must be rejected, because the node may be removed at
-/// any time.
+/// A commit may be based on an old cluster map, in which a drained node still had slots. After
+/// `CloseNodeToWrites`, a commit that places a shard on that node must be rejected, because the
+/// node may be removed at any time.
 #[test]
 fn commit_with_shards_on_closed_node_is_rejected() {
     let mut group_0 = cluster_with_fourteen_nodes();

@@ -1,5 +1,5 @@
-//! Tests of imported versions, which keep their version ids from the source store, and of the
-//! tombstones that stop an import from restoring deleted keys.
+//! Tests of versions imported from another S3 store (the source store), which keep their version
+//! ids. Also tests the tombstones that stop an import from restoring deleted keys.
 
 use super::{BUCKET, Replica, delete_command, etag, id, key, put_command};
 use crate::state::is_usage_consistent;

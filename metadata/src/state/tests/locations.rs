@@ -1,5 +1,6 @@
-//! Tests of metadata group locations, that is, which replicas host each group. Only one group moves
-//! at a time, no group moves during a split, and outdated location reports are ignored.
+//! Tests of metadata group locations, that is, which metadata servers (replicas) host each group.
+//! Only one group moves at a time, no group moves during a split, and outdated location reports are
+//! ignored.
 
 use super::cluster::GroupZero;
 use super::*;

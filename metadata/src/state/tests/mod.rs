@@ -384,8 +384,8 @@ impl Replica {
             .collect()
     }
 
-    /// Advances the backfill that adds existing rows to the usage counters, by up to `limit` rows,
-    /// or to the end if `limit` is `u32::MAX`.
+    /// Advances the usage backfill, which adds existing rows to the usage counters. Covers up to
+    /// `limit` rows, or all rows if `limit` is `u32::MAX`.
     pub(super) fn count_usage(&mut self, limit: u32) {
         let command_count = if limit == u32::MAX { 9 } else { 1 };
         for _ in 0..command_count {
@@ -408,8 +408,9 @@ impl Replica {
         self.table.len(space)
     }
 
-    /// Frees the data of all overwritten and deleted objects that are not pinned, by advancing the
-    /// read watermarks until the release queue is empty.
+    /// Frees the data of all overwritten and deleted objects that are not pinned. Publishes
+    /// watermarks, which report that all earlier reads have finished, until the queue of data to
+    /// free is empty.
     pub(super) fn release_all(&mut self) {
         for _ in 0..10_000 {
             if self.row_count(Space::ReleaseQueue) == 0 {
@@ -420,8 +421,8 @@ impl Replica {
                 .map(|lease| self.publish_watermark(lease, 0, log_index).is_ok())
                 .to_vec();
             if !is_lease_live.contains(&true) {
-                // If both leases have ended, no watermark can be published. Applying any fence also
-                // frees queued data.
+                // If both leases have ended, no watermark can be published. Apply a fence (a
+                // configuration change) instead: any fence also frees queued data.
                 self.fence(Fence::Epoch(Epoch(1)));
             }
         }

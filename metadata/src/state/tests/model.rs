@@ -284,9 +284,9 @@ pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> In
     } = &mut command
         && manifest.size == 1
     {
-        // Derive the stripe id from the highest sequence number that shares the stripe. An id
-        // derived from a lower one could fall below the watermark while later PUTs still use the
-        // stripe.
+        // Derive the stripe id from the highest sequence number that shares the stripe. With a
+        // lower number, the watermark could pass the stripe id, and so mark the stripe as
+        // abandoned, while later PUTs still use it.
         let last_command_id = CommandId {
             sequence: id.sequence / OBJECTS_PER_STRIPE * OBJECTS_PER_STRIPE + OBJECTS_PER_STRIPE
                 - 1,
@@ -376,9 +376,9 @@ impl Harness {
         let reply = self.replica.apply(envelope);
         let expected = self.model.apply(envelope);
         if reply != expected {
-            // The replies may differ in one case: the replica forgets a completed upload once its
-            // object has been overwritten or deleted and the data freed, whereas the model never
-            // forgets it.
+            // The replies may differ in one case. The replica forgets a completed upload once its
+            // object has been overwritten or deleted and the data freed. The model never forgets
+            // it.
             let is_completed_object_replaced = matches!(expected, Ok(IndexSuccess::Completed { version, .. })
                 if self.model.objects.values().all(|(stored_version, _, _)| *stored_version != version));
             assert!(

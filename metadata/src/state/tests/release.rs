@@ -1,5 +1,6 @@
 //! Tests of multipart uploads, and of when the data of overwritten and deleted objects is released
-//! (freed).
+//! (freed). Each gateway holds a lease, and publishes a *read watermark*: all its reads that
+//! started before that log index have finished.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess};
@@ -48,7 +49,7 @@ fn replaced_version_is_readable_until_all_read_watermarks_pass_it() {
         (0, 0)
     );
 
-    // An ended lease does not delay freeing a deleted object's data, nor does a lease that was
+    // An ended lease does not delay freeing a deleted object's data. Neither does a lease that was
     // granted after the delete.
     replica.run(id(1, 3), delete_command("k")).unwrap();
     replica
@@ -204,8 +205,8 @@ fn complete_upload_is_atomic() {
         replica.run(id(1, 22), abort_command),
         Err(IndexRejection::NoSuchUpload)
     );
-    // The data of the first copy of part 1, and of part 9, which the completion omitted, is freed.
-    // The other parts stay live.
+    // Two parts are freed: the first upload of part 1, which was overwritten, and part 9, which the
+    // completion omitted. The other parts stay live.
     replica.release_all();
     let live_bytes: u64 = replica
         .live_bytes()
@@ -233,8 +234,8 @@ fn complete_upload_is_atomic() {
         (view.part_count, offsets),
         (Some(3), vec![10 * MIB, 15 * MIB])
     );
-    // Once the object is deleted and its data freed, no rows remain, so repeating CompleteUpload
-    // fails.
+    // Repeating CompleteUpload still succeeds after the object is deleted. It fails once the data
+    // is freed, because no rows remain.
     replica.run(id(1, 23), delete_command("k")).unwrap();
     assert_eq!(
         replica.run(id(2, 2), complete_command(id(2, 2), "k", upload, &parts)),

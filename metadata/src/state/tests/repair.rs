@@ -1,6 +1,6 @@
-//! Tests of the commands used in repair: replacing disks, marking placement group slots as
-//! repaired, and clearing overrides (entries in a stripe row for shards that are not on their
-//! slot's disk).
+//! Tests of the commands used in repair: replacing disks, marking slots as repaired, and clearing
+//! overrides. A *slot* assigns one shard position of a placement group to a disk. An *override* is
+//! an entry in a stripe row for a shard that is not on its slot's disk.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -325,9 +325,9 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
         initial_overrides[1..]
     );
     let mut send = |command| replica.run(id(0, 0), command);
-    // The next two commands clear nothing. In order, their entries have: a disk other than the
-    // override's, an unknown stripe, a stripe without overrides, and a slot that has moved since
-    // the command's epoch.
+    // The next two commands clear nothing. Each entry is (PUT sequence number, shard index, disk
+    // id). In order, the entries have: a disk other than the override's, an unknown stripe, a
+    // stripe without overrides, and a slot that has moved since the command's epoch.
     assert_eq!(
         send(clear_overrides_command(
             5,
@@ -392,9 +392,9 @@ fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
             shards: shards.iter().map(relocation).collect(),
         }
     };
-    // None of these entries changes anything. In order, they have: an old disk other than the
-    // override's, an unknown stripe, a stripe without overrides, and a new disk that no longer
-    // accepts shards.
+    // None of these entries changes anything. Each is (PUT sequence number, shard index, old disk,
+    // new disk). In order, they have: an old disk other than the override's, an unknown stripe, a
+    // stripe without overrides, and a new disk that no longer accepts shards.
     let ineffective_command = relocate_command(&[
         (1, 3, 78, 50),
         (9, 3, 77, 50),

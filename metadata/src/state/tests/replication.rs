@@ -1,4 +1,7 @@
 //! Tests of the queue of object versions that await S3 bucket replication.
+//!
+//! "Replica" has two meanings here. The `Replica` type is a Raft replica of a metadata group.
+//! Elsewhere, as in S3, a replica is the copy of an object version in the destination bucket.
 
 use super::splits::{find_key_names, remove_rows_of_other_group, split};
 use super::{BUCKET, GROUP, Replica, etag, id, key, manifest, stripes};
@@ -250,7 +253,8 @@ fn task_includes_remote_id_of_newest_replicated_version_if_that_is_newer() {
     }
     let initial_tasks = pending_tasks(&replica);
     for (task, remote_version_id) in initial_tasks.iter().zip(["oldest", "middle", "newest"]) {
-        // The second completion carries a stale task revision, so it queues the version again.
+        // Completing a task twice queues the version again, because the second completion finds no
+        // pending task at its revision.
         for _ in 0..2 {
             complete_task(&mut replica, task, remote_version_id);
         }

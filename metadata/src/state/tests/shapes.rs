@@ -1,6 +1,9 @@
-//! Tests of shortened stripes, which have fewer than 10 data shards: their validation, the stripe
-//! counts by shape (number of data shards), rewriting objects into new stripes (restriping), and
-//! the feature level that enables shortened stripes.
+//! Tests of shortened stripes, which have fewer than 10 data shards. Covers:
+//!
+//! - their validation;
+//! - the stripe counts by shape (number of data shards);
+//! - restriping, which rewrites an object into new stripes;
+//! - the cluster feature level that enables shortened stripes.
 
 use super::cluster::GroupZero;
 use super::*;

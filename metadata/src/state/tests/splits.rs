@@ -1,5 +1,6 @@
-//! Tests of metadata group splits: every row ends up in exactly one of the two groups, and each
-//! group serves its half of the keys.
+//! Tests of metadata group splits, in which half of a parent group's keys move to a new child
+//! group. Every row must end up in exactly one of the two groups, and each group must serve its
+//! half of the keys.
 
 use super::cluster::GroupZero;
 use super::{

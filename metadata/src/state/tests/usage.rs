@@ -1,6 +1,5 @@
 //! Tests of bucket usage and quota shares. A share is the part of a bucket's quota that one
-//! metadata group enforces. Usage after arbitrary command sequences is checked by the model tests
-//! instead.
+//! metadata group enforces. Usage after arbitrary command sequences is checked in `model.rs`.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::versions::{delete_version, put_version};

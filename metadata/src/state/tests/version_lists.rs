@@ -14,8 +14,8 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Attributes, VersionId, VersionRef, Versioning};
 
-/// Creates a replica and applies `steps`. Each step is an object key and a number: 0 writes a null
-/// version, 1 adds a delete marker, and any other number writes a new version.
+/// Creates a replica and applies `steps`. Each step is an object key and a step kind: 0 writes a
+/// null version, 1 adds a delete marker, and any other kind writes a new version.
 fn replica_with_versions(steps: &[(String, u8)]) -> Replica {
     let mut replica = Replica::new();
     for (sequence, (name, step_kind)) in (1..).zip(steps) {

@@ -179,8 +179,7 @@ impl Model {
             return reply.clone();
         }
         self.log_index = log_index;
-        // The model calls the production code to clamp timestamps, since that code has its own
-        // tests.
+        // The model clamps timestamps with the production code. That code has its own tests.
         let command = clamp_timestamps(&envelope.command, self.now_ms).into_owned();
         let reply = self.run(
             &Envelope {
@@ -1081,8 +1080,9 @@ impl Harness {
                 assert_eq!(self.readable_bytes(name, version), Some(version.size));
             }
         }
-        // A removed version stays readable until the read watermarks of all leases reach the log
-        // index of its removal.
+        // Each of the two gateway leases publishes a read watermark: the log index below which all
+        // its reads have finished. A removed version stays readable until both watermarks reach the
+        // log index of its removal.
         let min_watermark = self.read_watermarks.into_iter().min().unwrap_or(0);
         for RemovedVersion {
             name,

@@ -3,13 +3,14 @@
 //!
 //! The Raft log itself is kept short, for three reasons: a replica reads all of it at startup, sled
 //! (the database that stores it) needs memory for each row, and sled's file never shrinks. So if a
-//! replica was offline for, say, an hour, the leader has already purged the entries that it missed,
-//! and reads them from the archive instead.
+//! replica was offline for, say, an hour, the leader has already purged the entries that it missed.
+//! The leader then reads them from the archive instead.
 //!
 //! The archive is a cache, and is never synced to disk. Checksums detect damage from a power
-//! failure. If an entry is missing, the leader sends a snapshot instead. All groups of a process
-//! share one size limit. The oldest segment file of any group is evicted first, so that all groups
-//! cover about the same period. On a full disk, even segments being written are evicted.
+//! failure. If an entry is missing, the leader sends a snapshot instead. All metadata groups (Raft
+//! groups) of a process share one size limit. The oldest segment file of any group is evicted
+//! first, so that all groups cover about the same period. On a full disk, even segments being
+//! written are evicted.
 //!
 //! Invariant: a group's segments hold only committed entries, all from the same Raft log history.
 //! To ensure this, only applied entries are written, and a new replica removes any existing
@@ -56,7 +57,7 @@ struct ArchiveState {
     writer: Mutex<Writer>,
     /// Exclusive upper bound of the readable log indexes.
     end_index: AtomicU64,
-    /// The archive holds every entry in `start_index..end_index`, unless segments have been
+    /// The archive holds every entry from this index up to `end_index`, unless segments have been
     /// evicted. `u64::MAX` before this process's first append, and after a write error.
     contiguous_start_index: AtomicU64,
 }
@@ -90,8 +91,8 @@ impl GroupArchive {
 
     /// Appends consecutive committed entries. If they do not directly follow the last archived
     /// entry, as happens after a snapshot is installed, the group's earlier segments are discarded.
-    /// Blocks for the write but does not sync. On a write error, logs it and archives nothing for
-    /// `WRITE_ERROR_BACKOFF`.
+    /// Blocks until the write returns, but does not fsync. After a write error, logs a warning and
+    /// archives nothing for `WRITE_ERROR_BACKOFF`.
     pub(crate) fn append(&self, entries: &[Entry]) {
         let (state, mut writer) = (&*self.0, self.0.writer.lock());
         let is_paused = writer

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 const ARCHIVE_DIR_NAME: &str = "archive";
 const SEGMENT_EXTENSION: &str = ".entries";
-/// The archive may use at most `1 / FREE_SPACE_DIVISOR` of the sum of the disk's free space and the
-/// archive's own size.
+/// The archive may use at most `1 / FREE_SPACE_DIVISOR` of the space available to it: the disk's
+/// free space plus the archive's current size.
 const FREE_SPACE_DIVISOR: u64 = 16;
-/// Minimum interval between the free space checks made by `pin_from`, which enforce the limit even
-/// when no segments are being created.
+/// Minimum interval between the free space checks in `pin_from`. These checks enforce the size
+/// limit even when no segments are being created.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The group id, and the log index of the segment's first entry.
@@ -33,7 +33,8 @@ pub(crate) struct Segments {
 struct SegmentInventory {
     segments: BTreeMap<SegmentId, Segment>,
     bytes: u64,
-    /// Log index of each group's first pinned entry.
+    /// Log index of each group's first pinned entry. A lagging replica still needs the pinned
+    /// entries, so they are evicted last.
     first_pinned_indexes: BTreeMap<u16, u64>,
     last_space_check_at: Option<Instant>,
 }

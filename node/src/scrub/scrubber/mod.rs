@@ -1,4 +1,5 @@
-//! One disk's scrubber: schedules and paces cycles, and verifies each copy.
+//! One disk's scrubber. It schedules and paces cycles (passes over the disk), and verifies each
+//! copy (a shard as stored on this disk).
 
 mod table;
 
@@ -32,9 +33,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Interval between checks whether a scheduled cycle is due. An operator's request is noticed
 /// immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Scrub pauses while more than `PENDING_REPAIRS_MAX` bad shards await repair. Time in which repair
-/// makes no progress counts against a budget of `REPAIR_WAIT_MAX` per cycle; once that is spent,
-/// scrub no longer pauses.
+/// Scrub pauses while more than `PENDING_REPAIRS_MAX` bad shards await repair. In each cycle, it
+/// waits at most `REPAIR_WAIT_MAX` in total while repair makes no progress. After that, it no
+/// longer pauses.
 const PENDING_REPAIRS_MAX: usize = 1024;
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Interval between checkpoints.
@@ -66,8 +67,8 @@ pub(super) struct Scrubber {
     table_scan: Option<TableScan>,
     /// How much longer this cycle may wait while repair makes no progress.
     repair_wait_budget: Duration,
-    /// The time at which this scrubber started, and the disk's total uptime over all earlier runs,
-    /// in seconds.
+    /// The time at which this scrubber started, and the disk's uptime in seconds before that time,
+    /// summed over all earlier runs of the node.
     uptime_base: (Instant, u64),
     last_checkpoint_at: Instant,
     /// Total size of the disk's copies, in bytes.
@@ -99,7 +100,7 @@ impl Scrubber {
         }
     }
 
-    /// Runs cycles until the disk is poisoned.
+    /// Runs cycles until the disk is poisoned (taken out of service after a fatal error).
     pub(super) async fn run(mut self) {
         let saved_state = self
             .store
@@ -115,7 +116,7 @@ impl Scrubber {
         while !self.store.is_poisoned() {
             self.publish_progress();
             if self.store.rebuild_progress().is_some() {
-                // While the index is being rebuilt, missing shards cannot be identified.
+                // While the shard index is being rebuilt, missing shards cannot be identified.
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
@@ -138,7 +139,8 @@ impl Scrubber {
         self.publish_progress();
     }
 
-    /// Runs the next step of the cycle, or idles briefly.
+    /// Processes the next page of the cycle. If no cycle is running, waits up to `POLL_INTERVAL`
+    /// for an operator's request.
     async fn step(&mut self) -> Result<(), ScrubError> {
         match self.state.phase {
             Phase::CompareTable => {
@@ -154,7 +156,6 @@ impl Scrubber {
         Ok(())
     }
 
-    /// Verifies the next page of copies.
     async fn verify_next_page(&mut self, cursor: Option<ShardKey>) -> Result<(), ScrubError> {
         self.used_bytes = self.store.status().used_bytes;
         self.wait_for_repair().await;

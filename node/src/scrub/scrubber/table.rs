@@ -1,9 +1,11 @@
-//! Compares the stripe table with the disk's index, to find shards that are missing from the disk.
+//! Compares the metadata service's stripe table with the disk's shard index, to find shards that
+//! are missing from the disk.
 //!
-//! A shard is reported missing only after a second check, with a freshly read stripe row and the
-//! newest map: the row must still place the shard on this disk, and the index must still lack it. A
-//! shard is durable before any row references it, so a shard that is being written is never
-//! mistaken for lost. Shards of placement group slots that are still moving are left to repair.
+//! A shard is reported missing only after a second check, which uses a freshly read stripe row and
+//! the newest cluster map. The row must still place the shard on this disk, and the index must
+//! still lack it. A shard is durable before any row references it, so a shard that is being written
+//! is never reported as missing. Shards that the map is still moving to this disk are left to
+//! repair.
 
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
@@ -17,8 +19,8 @@ use tokio::time::{Instant, sleep};
 /// A scan of the rows that may have shards on the disk.
 pub(super) struct TableScan {
     rows: RowScan,
-    /// Shards that the last page of rows places on this disk but that its index lacks.
-    /// `confirm_missing` has not checked them yet.
+    /// Shards that belong on this disk according to the last page of rows, but are not in the
+    /// disk's shard index. `confirm_missing` has not checked them yet.
     unconfirmed_missing_keys: Vec<ShardKey>,
 }
 

@@ -12,9 +12,9 @@ use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::shard_service::{FromNode, ShardError};
 use tenfour_types::{ShardIndex, StripeRow};
 
-/// Reconstructions are rejected unless `1 / MEMORY_RESERVE_DIVISOR` of the staging memory stays
-/// free. Otherwise two nodes that reconstruct for each other could deadlock on memory, and block
-/// clients too.
+/// A reconstruction is rejected unless `1 / MEMORY_RESERVE_DIVISOR` of the shard service's buffer
+/// pool stays free. Otherwise two nodes that reconstruct for each other could deadlock waiting for
+/// memory, which would also block client requests.
 const MEMORY_RESERVE_DIVISOR: usize = 8;
 
 impl Session {

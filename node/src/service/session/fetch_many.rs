@@ -1,5 +1,6 @@
-//! Serves `FetchMany`: the ranges are queued on their disks together, and the reader threads copy
-//! them into one buffer. The session's task is woken once, and posts one WRITE and one message.
+//! Serves `FetchMany`, a request for several byte ranges of shards. All reads are queued on their
+//! disks at once, and the disks' reader threads copy the results into one buffer. The session's
+//! task is woken once, and posts one RDMA WRITE and one message.
 //!
 //! A range is rejected if no memory is free. The gateway then retries it as a single fetch, which
 //! waits for memory.
@@ -27,8 +28,8 @@ struct PendingFetchMany {
     response: PendingResponse,
 }
 
-/// Records the result of the range at `position`, whose data belongs at `offset` of the batch's
-/// memory. The last result completes the batch.
+/// Records the result of the request's range at `position`, and copies its data to `offset` in the
+/// batch's buffer. After the last range, passes the finished batch to the session's task.
 fn complete_range(
     pending_batch: &Mutex<Option<PendingFetchMany>>,
     (position, offset): (usize, usize),

@@ -1,6 +1,6 @@
-//! Adds the records that a background rebuild has scanned from unindexed segments (*backfill*
-//! batches) to the shard index. The appender thread does this between group commits, because no
-//! other thread may change the index.
+//! Adds *backfill* batches to the shard index. A batch holds records that a background index
+//! rebuild has scanned from unindexed segments. The appender thread applies the batches between
+//! group commits, because no other thread may change the index.
 //!
 //! Invariant: the *gap* (the unindexed range of the log) shrinks only by applying a batch that was
 //! scanned for that same gap. Comparing the gap's bounds is not enough: if the index is damaged
@@ -30,9 +30,9 @@ pub(in crate::store) struct BackfillBatch {
 }
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
-    /// Adds the batch to the index. Returns tombstones for the scanned records whose shards were
-    /// written again while those records were unindexed. Without these tombstones, deleting the new
-    /// copy and then rebuilding the index would resurrect the old copy.
+    /// Adds the batch to the index. A shard may have been written again while its old record was
+    /// unindexed. Returns tombstones for such old records. Without these tombstones, deleting the
+    /// new copy and then rebuilding the index would resurrect the old copy.
     pub(super) fn apply_backfill(
         &self,
         batch: BackfillBatch,

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 /// A checkpoint is due once this many segments have been started since the last one.
 const SEGMENTS_BETWEEN_CHECKPOINTS_MAX: u64 = 16;
-/// While the appender waits for a checkpoint, it tries to start another at this interval, since the
-/// one in progress may not reach the log position that the appender needs.
+/// While the appender waits for a checkpoint, it tries to start another at this interval. The
+/// checkpoint in progress may not reach the log position that the appender needs.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a closing disk waits for a checkpoint in progress. A timeout is harmless: without a
 /// final checkpoint, the next startup just replays more of the log.
@@ -41,9 +41,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// Freezes the index's in-memory rows, so that the maintenance thread can write them. Does
     /// nothing while an earlier checkpoint is being written.
     ///
-    /// Only the appender may call this, and only between group commits, when every record before
-    /// the end of the log is in the index. No checkpoint is taken after a failed write: it would
-    /// hide that write's torn records from the next startup, which must find and erase them.
+    /// Only the appender may call this, and only between group commits, when every record in the
+    /// log is also in the index.
+    ///
+    /// No checkpoint is taken after a failed write. The next startup must find and erase that
+    /// write's torn records, and a checkpoint would make it skip them.
     pub(super) fn start_checkpoint(&self) {
         self.try_start_checkpoint();
     }
@@ -87,8 +89,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         !state.is_stopping && !state.is_checkpoint_blocked && is_in_service
     }
 
-    /// Waits until a durable checkpoint reaches the segment that is being written. Then clears the
-    /// disk's full flags, so that the maintenance thread searches for a free segment again.
+    /// Waits until a durable checkpoint reaches the segment that is being written. Then stops
+    /// treating the disk as full, so that the maintenance thread searches for a free segment again.
     pub(super) fn checkpoint_and_wait(&self) {
         let current_order = self.shared.space.lock().position().order;
         self.checkpoint_until(|state| state.checkpointed_order >= current_order);

@@ -1,11 +1,15 @@
 //! Group commit: records that arrived together are written contiguously, flushed once, and only
 //! then acknowledged.
 //!
-//! Each step has its own type: a [`Batch`] is in memory, a [`WrittenBatch`] is written, a
-//! [`FlushedBatch`] has been through `fdatasync`, and for a [`ConfirmedBatch`] the disk's directory
-//! is also known to still exist. A successful response requires a [`Durable`] token, which is
-//! available only after [`FlushedBatch::confirm`]. Code that acknowledges too early therefore does
-//! not compile.
+//! Each step has its own type:
+//!
+//! - A [`Batch`] is in memory.
+//! - A [`WrittenBatch`] has been written.
+//! - A [`FlushedBatch`] has been through `fdatasync`.
+//! - For a [`ConfirmedBatch`], the disk's directory is also known to still exist.
+//!
+//! A successful response requires a [`Durable`] token, which is available only after
+//! [`FlushedBatch::confirm`]. Code that acknowledges too early therefore does not compile.
 
 use crate::disk::{Disk, Engine};
 use crate::store::index::IndexRow;
@@ -63,7 +67,7 @@ struct PendingWrite<M> {
 pub(in crate::store) struct IndexUpdate {
     pub(in crate::store) key: ShardKey,
     pub(in crate::store) row: IndexRow,
-    /// The copy that this record supersedes.
+    /// The index row of the shard's previous record on this disk, which this record supersedes.
     pub(in crate::store) replaced_row: Option<IndexRow>,
 }
 
@@ -160,7 +164,8 @@ impl<F, M: RecordMemory> Batch<F, M> {
 pub(in crate::store) struct WrittenBatch<F, M>(Batch<F, M>);
 
 impl<F, M: RecordMemory> WrittenBatch<F, M> {
-    /// Performs the batch's single `fdatasync`. A failure poisons the disk, and is never retried.
+    /// Performs the batch's single `fdatasync`. A failure is never retried: it poisons the disk
+    /// (takes it out of service).
     pub(in crate::store) fn flush<D: Disk<File = F>>(
         self,
         engine: &mut D::Engine,

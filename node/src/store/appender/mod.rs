@@ -49,7 +49,8 @@ pub(super) enum AppendJob<M> {
     /// Records and tombstones that the compactor wants appended to the log again.
     Move(MoveBatch, MoveResultSender),
     /// Records that the compactor thread scanned from unindexed segments during an index rebuild.
-    /// With `None`, the appender only takes a checkpoint if one is due.
+    /// If the batch is `None`, nothing is added to the index, but the appender still takes a
+    /// checkpoint if one is due.
     Backfill(Option<BackfillBatch>, MoveResultSender),
 }
 
@@ -163,9 +164,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         self.commit(batch);
     }
 
-    /// Adds a record to the batch. If the shard is already stored and not marked as damaged, adds
-    /// it as a duplicate, which is acknowledged without being written. Returns the batch to
-    /// continue with.
+    /// Adds a record to the batch, and returns the batch to continue with (see `AllocationResult`).
+    /// If the shard is already stored and not marked as damaged, the record is a duplicate: it is
+    /// acknowledged with the batch, but not written.
     fn store(
         &mut self,
         mut batch: Batch<D::File, M>,
@@ -240,12 +241,13 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             if self.shared.health.is_poisoned() {
                 return (batch, Err(ShardError::DiskOutOfService));
             }
-            // Fail instead of waiting: the index rebuild cannot start until this append has ended.
+            // Fail instead of waiting: a broken index must be rebuilt, and the rebuild cannot start
+            // until this append has ended.
             if self.shared.index.is_broken() {
                 return (batch, Err(ShardError::Overloaded));
             }
-            // The index holds its maximum of in-memory rows and cannot checkpoint them to disk, so
-            // no further record could be indexed.
+            // No further record could be indexed: the index holds its maximum of in-memory rows,
+            // and cannot write them to disk in a checkpoint.
             if self.shared.index.recent_row_count() >= ROWS_IN_MEMORY_MAX
                 && self.shared.space.lock().is_checkpoint_blocked
             {
@@ -342,7 +344,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         );
     }
 
-    /// Deletes shard copies: first writes durable tombstones, then removes the index rows.
+    /// Deletes shards from this disk: first writes durable tombstones, then removes the index rows.
     fn delete(&mut self, keys: &[ShardKey]) -> Result<Durable, ShardError> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::DiskOutOfService);
@@ -386,8 +388,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     }
 
     /// Zeroes the headers of the torn records that recovery found. Must run before anything is
-    /// appended. If the node crashes while erasing, the segment is still the log's last one, so
-    /// recovery finds the torn records again.
+    /// appended. That way, if the node crashes while erasing, their segment is still the last one
+    /// in the log, and recovery finds them again.
     ///
     /// Writing tombstones for them instead would be unsafe. In a later index rebuild, a torn record
     /// would supersede an earlier, intact copy of the same shard, and the tombstone would then

@@ -26,8 +26,8 @@ pub(in crate::store) struct RecordToMove {
 pub(in crate::store) struct MoveBatch {
     /// The records' total size must fit in one segment.
     pub(in crate::store) records: Vec<RecordToMove>,
-    /// Tombstones for the old copies of records that earlier batches moved, and still needed
-    /// tombstones from the segment that is being emptied.
+    /// Tombstones of two kinds: those for the old copies of records that earlier batches moved, and
+    /// those from the segment being emptied that are still needed.
     pub(in crate::store) tombstones: Vec<Tombstone>,
 }
 

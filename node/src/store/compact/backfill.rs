@@ -1,9 +1,11 @@
-//! Backfill: scans unindexed segments into the index while the disk keeps serving requests.
+//! Backfill: scans unindexed segments into the shard index while the disk keeps serving requests.
+//! The unindexed range of the log is called the *gap*.
 //!
-//! Segments are scanned in write order, so that later copies supersede earlier ones and tombstones
-//! find the copies they delete. The appender applies the scanned records to the index. While
-//! foreground requests are arriving, the scan pauses regularly to leave them most of the disk's
-//! time. Checkpoints record the progress, so the scan resumes after a restart.
+//! Segments are scanned in write order. A later record of a shard then supersedes an earlier one,
+//! and each tombstone is applied after the record that it deletes. The appender thread applies the
+//! scanned records to the index. While foreground requests are arriving, the scan pauses regularly
+//! to leave them most of the disk's time. Checkpoints record the progress, so the scan resumes
+//! after a restart.
 //!
 //! Invariant: nothing is scanned until the appender has erased any torn records left by a crash.
 
@@ -33,10 +35,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// `UNREADABLE_SEGMENTS_MAX` segments remain unreadable, the disk is considered failed.
 const SCAN_ATTEMPTS_MAX: u32 = 3;
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
-/// Delay after an error, or while too many rows await a checkpoint.
+/// Delay after an error, and polling interval while too many index rows await a checkpoint.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of tombstones that backfill queues in `pending_tombstones` for the compactor to
-/// write. Any further ones are discarded.
+/// Backfill produces a tombstone for each scanned record whose shard has been written again since.
+/// It queues at most this many in `pending_tombstones` for the compactor to write, and discards the
+/// rest.
 const PENDING_TOMBSTONES_MAX: usize = 64 << 10;
 
 type AppendQueue<M> = Queue<AppendJob<M>>;
@@ -93,8 +96,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             self.shared.rebuild_progress.record_segment_scanned();
         }
         if let Some(gap) = remaining_gap {
-            // No segments exist in the rest of the gap (the unindexed range of the log), so close
-            // it with an empty batch.
+            // No segments exist in the rest of the gap, so close it with an empty batch.
             let empty_batch = BackfillBatch {
                 gap,
                 generation: index_generation,
@@ -108,8 +110,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Scans a segment into the index. A partly unreadable segment stays in the gap (the unindexed
-    /// range of the log), so that it is scanned again, unless this is the last attempt.
+    /// Scans a segment into the index. A partly unreadable segment stays in the gap, so that it is
+    /// scanned again, unless this is the last attempt.
     fn backfill_segment(
         &mut self,
         (gap, index_generation): (UnindexedRange, u64),
@@ -157,7 +159,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     break;
                 };
                 for key in record_keys(&record) {
-                    // Warm the cache, so that the appender's own lookup does not wait for the disk.
+                    // Warm the index's cache, so that the appender's own lookup does not wait for
+                    // the disk.
                     shared
                         .index
                         .get(&key)
@@ -201,7 +204,6 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 }
 
-/// The result of scanning a segment.
 struct SegmentScanOutcome {
     /// The index's gap after the scan.
     remaining_gap: Option<UnindexedRange>,

@@ -1,4 +1,5 @@
-//! Paginated listing of a disk's shard copies in stripe order, for scrub and garbage collection.
+//! Paginated listing of a disk's shard copies in stripe order, for scrub and garbage collection. A
+//! copy is one shard as it is stored on this disk.
 //!
 //! A page is not a snapshot: a copy that is stored, deleted or moved concurrently may or may not
 //! appear. Look a copy up again before acting on it.
@@ -8,7 +9,6 @@ use crate::store::record::ShardKey;
 use std::collections::BTreeMap;
 use tenfour_types::record::record_bytes;
 
-/// A shard copy stored on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoredCopy {
     pub key: ShardKey,
@@ -39,8 +39,8 @@ impl Index {
             let checkpoint_count = self.checkpoint_count();
             let page = self.read_page_once(cursor, limit)?;
             // Retry if a checkpoint moved rows from memory to the on-disk database (fjall) during
-            // the read, since both the database scan and the in-memory scan may have missed those
-            // rows. Retries are rare: a checkpoint happens only every few thousand rows.
+            // the read. Both the database scan and the in-memory scan may have missed those rows.
+            // Retries are rare, since thousands of rows are written between two checkpoints.
             if self.checkpoint_count() == checkpoint_count {
                 return Ok(page);
             }

@@ -1,10 +1,11 @@
-//! The shard index's files: a database of fjall, an embedded LSM key-value store. Any part of it
-//! may be corrupt.
+//! The shard index's files, which form a fjall database. fjall is an embedded LSM key-value store.
+//! Any part of the files may be corrupt.
 //!
-//! fjall detects most corruption by checksum when it reads the data, possibly long after opening,
-//! and then returns an error or panics. But damage to fjall's write-ahead journal can lose the last
-//! rows of one keyspace without any error. To detect that, each checkpoint's marker is written to
-//! both keyspaces (`rows` and `meta`), and is valid only if the two copies agree.
+//! fjall detects most corruption by checksum when it reads the data, possibly long after opening.
+//! It then returns an error or panics. But damage to fjall's write-ahead journal can lose the last
+//! rows of one keyspace without any error. To detect that, each checkpoint (a batch of index rows)
+//! ends with a *marker* that holds its log position. The marker is written to both keyspaces
+//! (`rows` and `meta`), and is valid only if the two copies agree.
 //!
 //! Invariant: nothing here panics, whatever the files contain.
 
@@ -28,7 +29,7 @@ const OPEN_FILES_MAX: usize = 64;
 const WORKER_THREAD_COUNT: usize = 2;
 
 const CHECKPOINT_KEY: &str = "checkpoint";
-/// Key prefix for segment summaries, followed by the segment number.
+/// The key of a segment's summary is this prefix, followed by the segment number.
 const SEGMENT_KEY_PREFIX: &str = "segment";
 
 /// The open database. Dropping it waits for fjall's threads.
@@ -41,7 +42,8 @@ struct OpenDatabase {
 }
 
 impl OpenDatabase {
-    /// Returns the number of live records at the last checkpoint.
+    /// Returns the number of live shard records on the disk at the last checkpoint, according to
+    /// the segment summaries.
     fn count_live_records(&self) -> Result<u64, fjall::Error> {
         let mut record_count = 0;
         for entry in self.meta_keyspace.prefix(SEGMENT_KEY_PREFIX) {
@@ -113,8 +115,8 @@ impl IndexFiles {
     }
 
     /// Returns whether the `rows` keyspace still has all rows of the last checkpoint. Older
-    /// releases did not copy the checkpoint marker into `rows`, so for their checkpoints this
-    /// detects only the loss of all rows.
+    /// releases did not copy the checkpoint marker into `rows`. If one of them wrote the last
+    /// checkpoint, only the loss of all rows is detected.
     pub(super) fn is_complete(&self) -> Result<bool, fjall::Error> {
         let checkpoint_bytes = self.load_value(CHECKPOINT_KEY)?;
         self.with_database(|db| match checkpoint_bytes {

@@ -1,19 +1,24 @@
 //! The shard index's entry types and their encodings.
+//!
+//! Segment files are recycled, and each use of one is a *generation*. A disk numbers its
+//! generations consecutively as it starts them, and that number is the generation's *order*. The
+//! *gap* is the part of the log that an index rebuild has not scanned yet ([`UnindexedRange`]).
 
 use crate::store::fields::FieldReader;
 use crate::store::segment::SegmentHeader;
 
 const FORMAT_VERSION: u8 = 1;
 /// Format version of checkpoints and summaries that include segment headers. Older releases cannot
-/// decode this version, so they rebuild the index. That is intended: they would start segment
-/// generations without recording them, which would leave the checkpointed headers out of date.
+/// decode this version, so they rebuild the index. That is intended: an older release would start
+/// segment generations without recording them in the generation journal, and the checkpointed
+/// headers would become out of date.
 const VERSION_WITH_HEADERS: u8 = 2;
-/// Format version of checkpoints that include a [`UnindexedRange`]. Older releases cannot decode this version
-/// either, and rebuild the index. Otherwise they would treat the unscanned segments as having no
-/// live records.
+/// Format version of checkpoints that include a gap. Older releases cannot decode this version
+/// either, and rebuild the index. If they used the index, they would treat the unscanned segments
+/// as having no live records.
 const VERSION_WITH_GAP: u8 = 3;
 
-/// The location of a shard copy.
+/// The location of a shard's record on this disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexRow {
     /// Segment number.
@@ -24,13 +29,10 @@ pub struct IndexRow {
     pub sequence: u64,
 }
 
-/// A position in a disk's log. In a checkpoint, all records before this position are indexed in the
-/// on-disk database (fjall).
+/// A position in a disk's log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(in crate::store) struct LogPosition {
-    /// The order (sequence number) of the segment's generation. Segment files are recycled, and
-    /// each use of one is a generation. A disk numbers its generations in the order in which it
-    /// writes them.
+    /// The order of the segment generation that contains the position.
     pub(in crate::store) order: u64,
     /// Offset in that segment.
     pub(in crate::store) offset: u32,
@@ -74,14 +76,15 @@ pub(in crate::store) struct LiveStats {
     pub(in crate::store) bytes: u64,
 }
 
-/// A checkpoint's marker: the log position up to which the index rows are stored in fjall, and the
-/// disk that they belong to.
+/// A checkpoint's marker. All records before `position`, except those in `gap`, are indexed in the
+/// on-disk database (fjall). `disk_generation` is a random id that identifies the disk, and is
+/// unrelated to segment generations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Checkpoint {
     pub(in crate::store) disk_generation: u64,
     pub(in crate::store) position: LogPosition,
     /// The segment summaries include the header of every generation whose order is below this
-    /// value. `None` if they include no headers, which is the case while the cluster's feature
+    /// value. `None` if they include no headers. Headers are omitted while the cluster's feature
     /// level still allows an older release to open the disk.
     pub(in crate::store) headers_below_order: Option<u64>,
     /// The unindexed part of the log before `position`.
@@ -102,9 +105,9 @@ pub(in crate::store) struct SegmentSummary {
 pub(in crate::store) struct CheckpointMeta {
     /// Summaries of the segments that changed since the previous checkpoint.
     pub(in crate::store) segments: Vec<SegmentSummary>,
-    /// As in [`Checkpoint`].
+    /// See the field of the same name in [`Checkpoint`].
     pub(in crate::store) headers_below_order: Option<u64>,
-    /// As in [`Checkpoint`].
+    /// The unindexed part of the log before the checkpoint's position.
     pub(in crate::store) gap: Option<UnindexedRange>,
 }
 
@@ -135,10 +138,11 @@ fn fields_after_version(bytes: &[u8]) -> Option<FieldReader<'_>> {
 }
 
 /// Length of a checkpoint marker written by an older release. Such a marker is stored only in the
-/// `meta` keyspace, and not also in `rows`.
+/// database's `meta` keyspace. Newer markers are mirrored in the `rows` keyspace.
 const LEGACY_CHECKPOINT_BYTES: usize = 29;
 
-/// Returns whether the checkpoint is also stored in the "rows" keyspace.
+/// Returns whether this encoded checkpoint marker is of the newer kind, which is mirrored in the
+/// `rows` keyspace.
 pub(in crate::store) fn is_checkpoint_mirrored(checkpoint_bytes: &[u8]) -> bool {
     checkpoint_bytes.len() > LEGACY_CHECKPOINT_BYTES
 }

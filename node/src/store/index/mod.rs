@@ -51,8 +51,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub(super) const ROWS_BEFORE_CHECKPOINT: usize = 16 << 10;
 /// Maximum number of new rows in memory. Beyond this, appends wait.
 pub(super) const ROWS_IN_MEMORY_MAX: usize = 4 * ROWS_BEFORE_CHECKPOINT;
-/// Maximum number of shards that can be marked as damaged. The mark ensures that the repaired copy
-/// is written, instead of being skipped as a duplicate of the damaged one.
+/// Maximum number of shards that can be marked as damaged. The mark ensures that a repaired shard
+/// is written, instead of being skipped as a duplicate of the damaged record.
 const DAMAGED_SHARDS_MAX: usize = 64 << 10;
 
 /// Maximum number of leftover `.damaged-N` directories, which hold discarded indexes that could not
@@ -107,10 +107,11 @@ pub(super) enum RebuildReason {
 }
 
 impl Index {
-    /// Opens the index, or creates an empty one if none exists. An inner `Err` means that the index
-    /// must be rebuilt, because it is corrupt or belongs to another disk. The outer `Err` is
-    /// transient: file descriptors ran out. Rebuilding is left to the caller, which may find that
-    /// the disk itself is failing.
+    /// Opens the index, or creates an empty one if none exists.
+    ///
+    /// The outer `Err` is transient: file descriptors ran out. An inner `Err` means that the index
+    /// must be rebuilt, because it is corrupt or belongs to another disk. Rebuilding is left to the
+    /// caller, which may find that the disk itself is failing.
     pub(super) fn open(
         dir: &Path,
         disk_generation: u64,
@@ -163,8 +164,8 @@ impl Index {
         })
     }
 
-    /// Returns the open files. While they are corrupt, or are being reopened or rebuilt, fails with
-    /// a synthetic `EMFILE`, because callers treat that error as transient.
+    /// Returns the open files. Fails if they are corrupt, or are being reopened or rebuilt. The
+    /// error is a synthetic `EMFILE`, because callers treat that error as transient.
     fn files(&self) -> Result<MappedRwLockReadGuard<'_, IndexFiles>, fjall::Error> {
         let closed_error = || fjall::Error::from(io::Error::from_raw_os_error(libc::EMFILE));
         if self.is_broken() {
@@ -174,7 +175,7 @@ impl Index {
     }
 
     /// Reopens the files, reads every row, and checks that the last written checkpoint is still
-    /// present. Call this after an error, because fjall accepts no further writes after one. The
+    /// present. Call this after any fjall error, because fjall then accepts no further writes. The
     /// checks are needed because fjall does not report errors from its background threads. On
     /// failure the files stay closed, and the call can be retried.
     pub(super) fn reopen(&self) -> Result<(), fjall::Error> {
@@ -238,13 +239,13 @@ impl Index {
     }
 
     /// Returns whether the index has been complete ever since [`Index::generation`] returned the
-    /// given value. Only then does a missing row prove that there is no copy.
+    /// given value. Only then does a missing row prove that the shard is not on the disk.
     pub(super) fn was_complete_since(&self, generation: u64) -> bool {
         generation.is_multiple_of(2) && self.generation() == generation
     }
 
-    /// Marks the index as incomplete, because a rebuild starts or restarts. It stays so until a
-    /// checkpoint without a [`Gap`] is written.
+    /// Marks the index as incomplete, because a rebuild starts or restarts. It stays incomplete
+    /// until a checkpoint without an `UnindexedRange` is written.
     pub(super) fn mark_incomplete(&self) {
         self.generation
             .fetch_add(1 + u64::from(self.is_partial()), Ordering::AcqRel);
@@ -274,7 +275,7 @@ impl Index {
         Ok(is_same_disk && files.is_complete()?)
     }
 
-    /// Returns the copy's location, if it is indexed.
+    /// Returns the location of the shard's record, if it is indexed.
     pub(super) fn get(&self, key: &ShardKey) -> Result<Option<IndexRow>, fjall::Error> {
         {
             let memory_layers = self.memory_layers.read();
@@ -393,7 +394,7 @@ impl Index {
         self.files()?.segment_summaries()
     }
 
-    /// Marks a copy as damaged or missing, so that the next write of the shard is not skipped as a
+    /// Marks a shard as damaged or missing on this disk, so that its next write is not skipped as a
     /// duplicate.
     pub(super) fn mark_damaged(&self, key: ShardKey) {
         let mut damaged_shards = self.damaged_shards.lock();
@@ -402,9 +403,9 @@ impl Index {
         }
     }
 
-    /// Records that no stripe references the shard, so it needs no repair. If the damaged copy is
-    /// still on the disk (`is_present`), it keeps its damage mark, so that a later write of the
-    /// shard replaces it.
+    /// Records that no stripe references the shard, so it needs no repair. If its damaged record is
+    /// still on the disk (`is_present`), the damage mark stays, so that a later write of the shard
+    /// replaces that record.
     pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_present: bool) {
         let mut damaged_shards = self.damaged_shards.lock();
         match damaged_shards.get_mut(key) {
@@ -413,8 +414,8 @@ impl Index {
         }
     }
 
-    /// Returns the referenced shards whose copies are damaged or missing, and have not been stored
-    /// again.
+    /// Returns the shards that need repair: they are marked as damaged or missing, a stripe may
+    /// reference them, and they have not been stored again.
     pub(super) fn damaged_keys(&self) -> Vec<ShardKey> {
         self.damaged_shards
             .lock()
@@ -424,13 +425,14 @@ impl Index {
             .collect()
     }
 
-    /// Returns whether the copy was found damaged, and has not been stored again.
+    /// Returns whether the shard was found damaged, and has not been stored again.
     pub(super) fn is_marked_damaged(&self, key: &ShardKey) -> bool {
         self.damaged_shards.lock().contains_key(key)
     }
 
-    /// Clears the copy's damage mark. Returns true if the copy may be damaged: either it was
-    /// marked, or `DAMAGED_SHARDS_MAX` is reached, so that its mark may have been dropped.
+    /// Clears the shard's damage mark. Returns true if the shard may be damaged. That is the case
+    /// if it was marked, or if `DAMAGED_SHARDS_MAX` is reached, because its mark may then have been
+    /// dropped.
     pub(super) fn take_damage_mark(&self, key: &ShardKey) -> bool {
         let mut damaged_shards = self.damaged_shards.lock();
         let is_set_complete = damaged_shards.len() < DAMAGED_SHARDS_MAX;
@@ -476,7 +478,6 @@ fn discard_index_dir(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a directory if it exists.
 fn remove_dir_if_exists(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

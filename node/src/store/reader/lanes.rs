@@ -1,6 +1,6 @@
-//! Separate queues (lanes) for short and long reads, each with its own thread. A thread completes a
-//! batch only when all its reads are done, so in a shared queue short reads would wait for long
-//! ones.
+//! Separate queues (lanes) for short and long reads, each with its own thread. A read is short or
+//! long by its size in bytes. A thread completes a batch only when all its reads are done, so in a
+//! shared queue short reads would wait for long ones.
 
 use super::ReadJob;
 use crate::store::queue::{PushError, Queue};
@@ -11,8 +11,8 @@ use std::sync::Arc;
 const SHORT_READ_BYTES_MAX: u32 = 256 << 10;
 
 pub(in crate::store) struct ReadLanes<M> {
-    /// Long fetches, verifications of whole copies, and all background jobs. This lane's thread
-    /// limits its batches while the short lane is busy.
+    /// Long fetches, verifications of whole shards, and all background jobs. This lane's thread
+    /// takes smaller batches while the short lane is busy.
     pub(in crate::store) long_lane: Arc<Queue<ReadJob<M>>>,
     /// Short foreground fetches.
     pub(in crate::store) short_lane: Arc<Queue<ReadJob<M>>>,
@@ -28,8 +28,8 @@ impl<M> ReadLanes<M> {
         }
     }
 
-    /// Adds a job to the appropriate lane. If that lane is full or closed, the error carries the
-    /// job back.
+    /// Adds a job to the appropriate lane. If that lane is full or closed, returns the job inside
+    /// the error.
     pub(in crate::store) fn push(
         &self,
         job: ReadJob<M>,

@@ -1,15 +1,14 @@
-//! The reader thread: takes a batch of requests, reads them concurrently, verifies them and
-//! responds.
+//! The reader thread: takes a batch of read jobs, reads their data concurrently, verifies it and
+//! responds. A *copy* is a shard as stored on one disk, in one log record.
 //!
-//! Before data is returned, the reader verifies the record's header, the digest of its checksum
-//! table and the CRC of each block. It skips the block CRCs if the requester verifies them itself.
-//! The header and the stamp (a prefix that holds the segment generation and the record's sequence
-//! number) confirm that the right record was read. Only the requested blocks are read, plus the
-//! record's first block, which holds the header and table.
+//! A fetch reads only the requested blocks and the record's first disk block. That block holds the
+//! stamp (the segment's generation id and the record's sequence number), the header and the table
+//! of block checksums. The stamp and the header confirm that the right record was read. The reader
+//! also verifies the table's digest and each block's CRC. It skips the block CRCs if the requester
+//! verifies them itself.
 //!
-//! A shard copy that returns I/O errors is treated like a corrupt one: repair writes a new copy
-//! elsewhere on the disk. Several unreadable copies take the disk out of service
-//! ([`ReadFailures`]).
+//! A copy that returns I/O errors is treated like a corrupt one: repair writes a new copy elsewhere
+//! on the disk. Several unreadable copies take the disk out of service ([`ReadFailures`]).
 //!
 //! A disk that is out of service still serves fetches, because it may hold the last good copy and
 //! every block has a checksum. But verification requests always fail on such a disk: a caller that
@@ -43,9 +42,9 @@ use tenfour_types::shard_service::{ShardChecksums, ShardError};
 
 /// Maximum number of jobs read concurrently.
 const BATCH_JOBS_MAX: usize = 32;
-/// Short and long reads, by size, have separate queues. This is the maximum number of jobs in a
-/// batch of long reads while the short-read queue is busy. With larger batches, short reads would
-/// wait behind long ones in the device's own queue.
+/// Maximum number of jobs in a batch of long reads while short reads are active. Short and long
+/// reads (by size) have separate queues. With larger batches, short reads would wait behind long
+/// ones in the device's own queue.
 const CONTENDED_BATCH_JOBS_MAX: usize = 2;
 /// How long batches of long reads stay small after a short read.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(1);
@@ -306,7 +305,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         }
     }
 
-    /// Verifies the data read for a fetch.
+    /// Verifies the data read for a fetch, and returns the shard's checksums.
     fn verify_fetch(&self, fetch: &PendingFetch<D::File, M>) -> Result<ShardChecksums, ShardError> {
         let PendingFetch {
             memory,
@@ -321,13 +320,15 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         if !fetch.skip_verification || self.shared.index.is_marked_damaged(&request.key) {
             check_blocks(memory, request, range, &table)?;
         } else if !self.shared.is_current_generation(row.segment, *generation) {
-            // The segment was recycled, so the data after the header may belong to other records.
+            // The segment file was reused during the read, so the data after the header may belong
+            // to other records.
             return Err(ShardError::Damaged);
         }
         Ok(table)
     }
 
-    /// Reads and verifies a whole record, retrying once if it moved meanwhile.
+    /// Reads and verifies a whole record. Retries once if compaction or a rewrite moved the record
+    /// during the read.
     fn verify_copy(
         &mut self,
         key: &ShardKey,
@@ -415,7 +416,8 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     }
 }
 
-/// Maps a fetch's disk ranges to positions in its buffer.
+/// The disk reads for one fetch, and their positions in its buffer. [`PendingFetch`] describes the
+/// fields.
 struct ReadPlan<F> {
     request: FetchRange,
     row: IndexRow,
@@ -427,7 +429,8 @@ struct ReadPlan<F> {
 }
 
 impl<F> ReadPlan<F> {
-    /// Returns `None` if the range is not verifiable: empty, out of bounds or not block-aligned.
+    /// Returns `None` if the range cannot be verified: it is empty, out of bounds or not aligned to
+    /// `CRC_BLOCK_BYTES`.
     fn new(request: FetchRange, row: IndexRow, file: Arc<F>, generation: u64) -> Option<Self> {
         let (offset, bytes, payload_bytes) = (
             request.offset as usize,
@@ -526,7 +529,8 @@ fn map_read_error(result: &io::Result<()>) -> Result<(), ShardError> {
     }
 }
 
-/// Checks that the stamp, header and table all belong to the expected copy.
+/// Checks that the record's stamp, header and checksum table all belong to the expected copy, and
+/// returns the checksums.
 fn check_header(
     memory: &[u8],
     request: &FetchRange,

@@ -1,7 +1,7 @@
-//! Tracks the unindexed part of the log (the gap) while the index is rebuilt online.
+//! Tracks the unindexed part of the log (the gap) while the shard index is rebuilt online.
 //!
 //! Invariant: a segment in the gap is not recycled until a checkpoint records that it is indexed.
-//! Until then its live counts make it look empty, although it may hold live records.
+//! Until then its live records are not counted, so it looks empty even if it is not.
 
 use super::{Segment, State};
 use crate::store::index::UnindexedRange;
@@ -13,8 +13,7 @@ use tenfour_types::record::record_bytes;
 const INDEX_ROW_BYTES: u64 = 64;
 
 impl<F> State<F> {
-    /// Returns whether the segment generation numbered `order` is unindexed, or would be after a
-    /// crash.
+    /// Returns whether the segment at log position `order` is unindexed, or would be after a crash.
     pub(in crate::store) fn is_unindexed(&self, order: u64) -> bool {
         [self.gap, self.checkpointed_gap]
             .iter()
@@ -142,7 +141,8 @@ mod tests {
                 5
             )
         );
-        // Recycling depends on the checkpointed gap, not just on the scan's progress.
+        // Recycling depends on the gap saved in the checkpoint, not just on the part that is still
+        // to be scanned.
         state.checkpointed_order = 5;
         state.checkpointed_gap = gap.remaining_after(1);
         state.gap = gap.remaining_after(4);

@@ -1,9 +1,11 @@
 //! Space accounting for a disk: its segments, their live data, the next write position, and the
-//! space zeroed ahead.
+//! space that is already zeroed ahead of that position.
 //!
-//! This is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes
-//! records. Invariant: records are placed only in space that is already allocated to the segment
-//! file, so record writes cannot fail with `ENOSPC`. While records are small, that space is also
+//! This module is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes
+//! records.
+//!
+//! Invariant: records are placed only in space that is already allocated to the segment file, so
+//! record writes cannot fail with `ENOSPC`. While the average record is small, that space is also
 //! zeroed and flushed in advance, so that `fdatasync` has no file metadata to persist.
 
 mod gap;
@@ -33,20 +35,20 @@ pub(super) struct Space<F> {
     pub(super) compaction_bytes_per_second: AtomicU64,
     /// Total bytes moved by compaction.
     pub(super) moved_bytes: AtomicU64,
-    /// Dead bytes in sealed segments, as last computed by the compactor. Cached because walking all
-    /// segments is too slow for status queries.
+    /// Bytes of deleted or superseded records in sealed segments, as last computed by the
+    /// compactor. Cached because walking all segments is too slow for status queries.
     pub(super) dead_bytes: AtomicU64,
 }
 
-/// The purpose of an allocation. Tombstones and compaction may use a reserve that shards may not;
-/// otherwise a full disk could never be emptied.
+/// The purpose of an allocation. A few spare segments are reserved for tombstones and compaction,
+/// and new shards may not use them. Otherwise a full disk could never be emptied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum AllocationPurpose {
     Shard,
     Tombstone,
     MovedShard,
-    /// A tombstone that compaction writes: either for the old copy of a moved record, or to move an
-    /// existing tombstone.
+    /// A tombstone that compaction writes. It either deletes the original of a moved record, or is
+    /// itself being moved.
     MovedTombstone,
 }
 
@@ -58,9 +60,10 @@ pub(super) enum Allocation<F> {
         offset: u32,
         file: Arc<F>,
     },
-    /// The segment is full and the next one is ready: flush, roll over and retry.
+    /// The active segment is full and the next one is ready. The caller must flush, call
+    /// [`Space::roll_segment`] and retry.
     NextSegment,
-    /// The space is being zeroed: flush, wait and retry.
+    /// The space is being zeroed. The caller must flush, call [`Space::wait_for_space`] and retry.
     Pending,
     Full,
 }
@@ -94,7 +97,7 @@ impl<F> Space<F> {
         self.state.lock()
     }
 
-    /// Allocates `bytes` for a record.
+    /// Allocates space for one record at the end of the log.
     pub(super) fn allocate(&self, bytes: u32, purpose: AllocationPurpose) -> Allocation<F> {
         let mut state = self.lock();
         match state.append_location(bytes, purpose, self.segments_to_leave_free(purpose)) {

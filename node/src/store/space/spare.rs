@@ -1,12 +1,13 @@
-//! Free segments, and the reserve for tombstones and compaction.
+//! Counts free segments, and sizes the reserve of *spare* segments that only tombstones and
+//! compaction may use.
 //!
 //! Invariant: even when shards and tombstones have used all the space allowed to them, a whole
 //! segment remains for compaction to move records into.
 
 use super::{AllocationPurpose, Space, State};
 
-/// Sizes the reserve on small disks: one spare segment for every 8 segments, until the limit set by
-/// `SEGMENTS_PER_SPARE` is reached.
+/// Sizes the reserve on small disks: one spare segment for every 8 segments. The smaller of this
+/// size and the size from `SEGMENTS_PER_SPARE` applies.
 const SPARE_THRESHOLD_SEGMENTS: u64 = 8;
 /// Sizes the reserve on larger disks: two spare segments, plus one for every 512 segments. That is
 /// enough to hold the tombstones for a tenth of the disk's shards, even if all shards have the
@@ -14,8 +15,8 @@ const SPARE_THRESHOLD_SEGMENTS: u64 = 8;
 const SEGMENTS_PER_SPARE: u64 = 512;
 
 impl<F> Space<F> {
-    /// Returns the number of segments reserved for tombstones and compaction. Small disks reserve
-    /// none.
+    /// Returns the number of segments reserved for tombstones and compaction. A disk with fewer
+    /// than 8 segments reserves none.
     pub(in crate::store) fn spare_segment_count(&self) -> u64 {
         let max_segments = self.segments_max();
         (max_segments / SPARE_THRESHOLD_SEGMENTS).min(2 + max_segments / SEGMENTS_PER_SPARE)
@@ -47,8 +48,8 @@ impl<F> Space<F> {
 }
 
 impl<F> State<F> {
-    /// Returns the number of segments available for a new generation: recyclable ones, and new
-    /// files that fit on the disk.
+    /// Returns the number of segments that can still be started: recyclable ones, and new files
+    /// that fit on the disk.
     pub(in crate::store) fn count_free_segments(&self, space: &Space<F>) -> u64 {
         self.count_free_segments_with(space, &self.recyclable_segments())
     }
@@ -68,10 +69,10 @@ impl<F> State<F> {
             + (creatable_segments + released_count).min(self.creatable_file_count)
     }
 
-    /// Raises `free_segment_count` if more segments have become free, but never lowers it. It is
-    /// lowered only when a segment is taken, so that writes to the active segment continue while
-    /// the index temporarily uses extra disk space. Counting is slow with many segments, so it is
-    /// skipped once all spares are free.
+    /// Raises `free_segment_count` if more segments have become free. Only taking a segment lowers
+    /// the count. Writes to the active segment therefore continue while the index temporarily uses
+    /// extra disk space. Counting is slow with many segments, so it is skipped once all spares are
+    /// free.
     pub(in crate::store) fn update_free_count(&mut self, space: &Space<F>) {
         if self.free_segment_count < space.spare_segment_count() {
             self.free_segment_count = self.free_segment_count.max(self.count_free_segments(space));

@@ -1,4 +1,8 @@
 //! Lock-protected bookkeeping of a disk's segments.
+//!
+//! Segment files are reused. Each use is a *generation*, with a random `generation_id` and a
+//! position in the log called its `order`. A *head* is the write position in the active segment or
+//! in the next one.
 
 use super::AllocationPurpose;
 use crate::disk::BLOCK_BYTES;
@@ -16,15 +20,15 @@ pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
 /// the data on the disk.
 const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
 const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
-// The maintenance thread zeroes only the first half of the zero-ahead range with priority. A
-// compaction batch larger than that half could wait for space forever.
+// The maintenance thread gives priority only to zeroing the first half of that range. A compaction
+// batch larger than that half could wait for space forever.
 const _: () = assert!(
     ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX
         && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
 );
 /// Once the mean record size reaches this value, new space is allocated but not zeroed. Zeroing
-/// writes every byte twice, but saves a file system journal commit on each flush. For large records
-/// the commit is cheaper.
+/// writes every byte twice, but saves a file system journal commit on each flush. For large
+/// records, that commit costs less than zeroing.
 const LARGE_RECORD_BYTES: u32 = 256 << 10;
 /// Mean record size below which zeroing resumes. It is lower than `LARGE_RECORD_BYTES`, so that a
 /// mixed load does not keep switching between the two modes.
@@ -72,12 +76,13 @@ pub(in crate::store) struct State<F> {
     /// The checkpoint is waiting for free disk space.
     pub(in crate::store) is_checkpoint_blocked: bool,
     /// The `order` of the segment that was active at the last checkpoint. All records in earlier
-    /// segments are durably indexed, except for the gap.
+    /// segments are durably indexed, except for those in `checkpointed_gap`.
     pub(in crate::store) checkpointed_order: u64,
-    /// The part of the log that is missing from the index.
+    /// The part of the log that is missing from the shard index, until a background scan indexes
+    /// it.
     pub(in crate::store) gap: Option<UnindexedRange>,
-    /// The gap as of the last checkpoint. Anything backfilled since would be missing again after a
-    /// crash.
+    /// The gap as of the last checkpoint. Anything that the scan has indexed since would be missing
+    /// again after a crash.
     pub(in crate::store) checkpointed_gap: Option<UnindexedRange>,
     pub(in crate::store) next_sequence: u64,
     /// The `order` to assign to the next segment generation. Incremented only once that
@@ -103,7 +108,7 @@ pub(in crate::store) struct State<F> {
 pub(in crate::store) struct Segment {
     pub(in crate::store) header: SegmentHeader,
     pub(in crate::store) live_stats: LiveStats,
-    /// Segment generations that the tombstones in this segment refer to.
+    /// Generation ids of the segments that hold the records deleted by this segment's tombstones.
     pub(in crate::store) tombstoned_generations: HashSet<u64>,
 }
 
@@ -135,8 +140,8 @@ pub(in crate::store) struct WriteHead<F> {
 }
 
 impl<F> WriteHead<F> {
-    /// Returns how many bytes at the end of the segment only tombstones may use while there is no
-    /// next segment.
+    /// Returns the size of the tombstone reserve at the end of the segment. Until a next segment is
+    /// ready, only tombstones may use that space.
     pub(super) fn tombstone_reserve_bytes(&self) -> u32 {
         self.limit_offset / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
     }
@@ -151,7 +156,8 @@ impl<F> WriteHead<F> {
     }
 }
 
-/// Where a record can be placed.
+/// Where a record can be placed. `NotReady` means that the maintenance thread must first prepare
+/// space.
 pub(super) enum AppendLocation {
     ActiveSegment,
     NextSegment,
@@ -372,7 +378,8 @@ impl<F> State<F> {
             .max_by_key(|header| header.order)
     }
 
-    /// Records that tombstones in the given segment refer to these generations.
+    /// Records that tombstones in the given segment delete records of the segments with these
+    /// generation ids.
     pub(in crate::store) fn add_tombstone_refs(
         &mut self,
         segment_number: u32,
@@ -384,8 +391,8 @@ impl<F> State<F> {
         }
     }
 
-    /// Clears the tombstone references of this generation, whose tombstones have been rewritten
-    /// elsewhere.
+    /// Clears a segment's `tombstoned_generations`, after its tombstones have been rewritten
+    /// elsewhere. Does nothing if the segment has been recycled since `header` was read.
     pub(in crate::store) fn clear_tombstone_refs(&mut self, header: &SegmentHeader) {
         let segment = self.segments.get_mut(&header.number);
         if let Some(segment) =
@@ -407,8 +414,8 @@ impl<F> State<F> {
         }
     }
 
-    /// Adds a copy to the live counts, or subtracts it. Ignores copies from an earlier generation
-    /// of their segment, which an old index may still list.
+    /// Adds a row's record to the live counts, or subtracts it. Ignores a row that points into an
+    /// earlier generation of its segment; an old index may still have such rows.
     pub(in crate::store) fn update_live_stats(&mut self, copy: &IndexRow, is_added: bool) {
         let record_bytes = record_bytes(copy.payload_bytes as usize) as u64;
         let segment = self.segments.get_mut(&copy.segment);
@@ -444,14 +451,13 @@ impl<F> State<F> {
         }
     }
 
-    /// Clears the full flags, because a segment may have become free.
     pub(in crate::store) fn clear_full(&mut self) {
         (self.is_full, self.is_completely_full) = (false, false);
     }
 
-    /// Returns the metadata for the next checkpoint, including summaries of the segments that
-    /// changed since the last one, and marks those segments as clean. The summaries omit tombstone
-    /// references to generations that have since been recycled.
+    /// Returns the metadata for the next checkpoint. It summarises the segments that changed since
+    /// the last checkpoint, which are then marked as clean. A summary's
+    /// `generations_referenced_by_tombstones` omits generations that have since been recycled.
     pub(in crate::store) fn take_checkpoint_meta(&mut self) -> CheckpointMeta {
         let dirty_segments = std::mem::take(&mut self.dirty_segments);
         let summarise = |segment: &Segment| SegmentSummary {
@@ -491,7 +497,6 @@ impl<F> State<F> {
         }
     }
 
-    /// Whether this is the active or the next segment.
     pub(in crate::store) fn is_head(&self, segment_number: u32) -> bool {
         [&self.active_head, &self.next_head]
             .into_iter()
@@ -499,10 +504,11 @@ impl<F> State<F> {
             .any(|head| head.segment_number == segment_number)
     }
 
-    /// Returns the segments that can be recycled. Such a segment has no live records, and none of
-    /// its tombstones refers to another segment's current generation. It must also precede the
-    /// checkpoint, unless it was prepared before the last restart and never used. Unindexed
-    /// segments are excluded, because they only appear to be empty.
+    /// Returns the segments that can be recycled. Such a segment:
+    /// - has no live records,
+    /// - has no tombstone that refers to another segment's current generation,
+    /// - precedes the checkpoint, or was prepared before the last restart and never used, and
+    /// - is indexed. An unindexed segment only appears to be empty.
     pub(in crate::store) fn recyclable_segments(&self) -> Vec<u32> {
         let current_order = self.position().order;
         let is_free = |segment: &Segment| {

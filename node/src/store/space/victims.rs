@@ -25,8 +25,8 @@ impl<F> Space<F> {
         ((self.segment_bytes - FIRST_RECORD_OFFSET) / 32).min(MOVE_BATCH_BYTES_MAX)
     }
 
-    /// Number of copies tombstoned per flush. The limit keeps a batch small relative to the space
-    /// reserved for tombstones.
+    /// Returns the number of shards tombstoned per flush. The limit keeps a batch small relative to
+    /// the space reserved for tombstones.
     pub(in crate::store) fn tombstone_batch_size(&self) -> usize {
         (self.move_batch_bytes() as usize / BLOCK_BYTES).clamp(1, TOMBSTONE_RECORDS_MAX)
             * TOMBSTONES_PER_RECORD_MAX
@@ -44,9 +44,9 @@ impl<F> State<F> {
         self.count_free_segments(space) <= space.spare_segment_count() + space.segments_max() / 16
     }
 
-    /// Returns the segments to compact. Only segments for which `is_eligible(generation,
-    /// live_records)` is true are considered. A segment qualifies if at least half of its bytes are
-    /// dead; on a nearly full disk, a sixteenth is enough.
+    /// Returns the segments to compact. Only segments for which `is_eligible(generation id, live
+    /// record count)` is true are considered. A segment qualifies if at least half of its bytes are
+    /// dead (not part of a live record). On a nearly full disk, a sixteenth is enough.
     pub(in crate::store) fn select_victims(
         &self,
         space: &Space<F>,

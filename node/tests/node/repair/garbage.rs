@@ -1,6 +1,8 @@
-//! Garbage collection tests. The disks must end up with exactly the shards in the stripe table,
-//! even while repair runs. Nothing may be deleted while the metadata service may be missing rows,
-//! as after a restore.
+//! Garbage collection tests. A *copy* is a shard stored on one particular disk.
+//!
+//! The disks must end up with exactly the copies that the stripe table references, even while
+//! repair runs. Nothing may be deleted while the metadata service may be missing rows, as after a
+//! restore.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::{GcProgress, StateMark};
@@ -81,9 +83,10 @@ impl Cluster {
             if stored_copies == referenced_copies {
                 return;
             }
-            // Check for lost copies only while no placement group slot is moving to another disk,
-            // since a shard may not have arrived there yet. Also require an unchanged map epoch,
-            // since the balancer may have started moving more slots.
+            // Check for lost copies only while no slot (one shard position of a placement group) is
+            // moving to another disk. During a move, the shard may not have arrived yet. Also
+            // require an unchanged map epoch, since the balancer may have started moving more
+            // slots.
             let no_slot_is_moving = initial_map
                 .groups
                 .iter()
@@ -175,9 +178,9 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
             cluster.put_object(number, bytes).await;
         }
         let collectors = cluster.start_collectors();
-        // Create two unreferenced copies: a shard of an open stripe (allocated, and able to commit
-        // later), and a surplus copy of a committed stripe's shard, like those left by hedged
-        // writes.
+        // Create two unreferenced copies. One belongs to an open stripe, which is allocated and may
+        // still be committed. The other is a surplus copy for a committed stripe, like those left
+        // by hedged writes.
         let open_stripe = cluster.lease.allocate_stripe(tenfour_types::MetaGroupId(1));
         cluster.store_orphan(open_stripe.id(), 5).await;
         let committed_stripe = cluster.stripe_rows().await[0].id;
@@ -299,8 +302,9 @@ fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
             ClusterResponse::StateMark(Some(mark)) => mark,
             other => panic!("{other:?}"),
         };
-        // Simulate a metadata service that was wiped or restored: its state mark (the id of its
-        // history) differs, and it lacks some objects.
+        // Simulate a metadata service that was wiped or restored. Such a service lacks some
+        // objects, and has a different state mark (a random id that changes on every wipe or
+        // restore).
         let set_mark = async |old_mark: StateMark, new_mark| {
             let command = ClusterCommand::SetStateMark {
                 expected_mark: Some(old_mark.mark),
@@ -353,7 +357,8 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
         wait_for_rounds(&collectors, 1).await;
         drop(collectors);
         // Keep the same metadata client throughout, as a running node does. After the metadata
-        // service is replaced by an empty one, that client still caches the old service's map.
+        // service is replaced by an empty one, that client still caches the old service's cluster
+        // map.
         let (node, metadata) = (&cluster.nodes[&5].node, &cluster.metadata);
         let find_unknown_disk =
             async || node.find_disk_unknown_to_metadata(metadata).await.unwrap();

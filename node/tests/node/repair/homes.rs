@@ -234,8 +234,8 @@ async fn assert_two_lost_shards_are_rebuilt_in_one_pass(cluster: &Cluster) {
     keys.iter().for_each(|key| store.mark_missing(*key));
     let repair = node.start_repair(cluster.metadata.clone());
     let started_at = Instant::now();
-    // A shard leaves the damaged list as soon as its write starts, so wait until verification
-    // succeeds.
+    // A shard disappears from `damaged_keys` as soon as its rewrite starts, so wait until
+    // verification succeeds instead.
     for key in keys {
         while store.verify_async(key).await != Ok(()) {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
@@ -358,8 +358,9 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
     });
 }
 
-/// A stripe loses both a data shard and a parity shard that was stored with wrong contents. The
-/// parity shard cannot be rebuilt, but must not block the repair of the data shard.
+/// A stripe loses a data shard and a parity shard. The parity shard had been stored with wrong
+/// contents, so no rebuilt shard can match its digest. That must not block the repair of the data
+/// shard.
 #[test]
 fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
     run(async |provider| {
@@ -405,8 +406,8 @@ fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
     });
 }
 
-/// Flips a bit in each occurrence of `bytes` in a disk's segments, and returns the number of
-/// occurrences.
+/// Flips a bit in each occurrence of the 64-byte pattern `bytes` in a disk's segments, and returns
+/// the number of occurrences.
 fn corrupt_matching_bytes(dir: &Path, bytes: &[u8]) -> usize {
     let mut occurrences = 0;
     for path in std::fs::read_dir(dir)
@@ -549,7 +550,7 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
             }
         }
         // Repair reads a different 10 of the 13 surviving shards for each stripe, so it reads most
-        // of the corrupt copies.
+        // of the corrupt shards.
         while repairs
             .iter()
             .map(|repair| repair.progress().shards_rebuilt)

@@ -294,7 +294,7 @@ impl Cluster {
     }
 
     /// Writes a single-stripe object. If a shard's assigned disk is unusable, the shard is stored
-    /// on the disk of the next shard index, and an override records that.
+    /// on the disk of the next shard index. The stripe row records that location as an override.
     async fn put_object(&mut self, number: u64, shard_bytes: usize) {
         self.put_object_with_modified_shards(number, shard_bytes, |_| {})
             .await;
@@ -461,9 +461,9 @@ impl Cluster {
         rows
     }
 
-    /// Waits until no placement group slot is moving and no stripe has an override, then verifies
-    /// every shard on its assigned disk. Each check uses one snapshot of the map, since the
-    /// balancer may move more slots at any time.
+    /// Waits until no slot (one shard position of a placement group) is moving to another disk, and
+    /// no stripe has an override. Then verifies every shard on its assigned disk. Each check uses
+    /// one snapshot of the cluster map, since the balancer may move more slots at any time.
     async fn wait_until_repaired(&self) {
         let started_at = Instant::now();
         loop {

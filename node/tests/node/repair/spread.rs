@@ -125,9 +125,9 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
     });
 }
 
-/// While a node is down, its shard is stored on a second node, which already holds another shard of
-/// the stripe. A placement group slot then moves to that second node as well. The move must not
-/// complete until the displaced shard has returned to its own disk.
+/// While node A is down, its shard is stored on node B, which already holds another shard of the
+/// stripe. A third shard's slot (its position in the placement group) is then moved to node B as
+/// well. The move must not complete until the first shard has returned to node A.
 #[test]
 fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
     run(async |provider| {

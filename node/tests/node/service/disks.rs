@@ -1,4 +1,7 @@
 //! Tests of a node with failing, missing or wrong disks.
+//!
+//! A *poisoned* disk has been taken out of service. A disk that cannot be opened in time counts as
+//! *lost*, and is reported in the same way as a poisoned one.
 
 use super::*;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,8 +39,8 @@ fn poisoned_disk_returns_error_and_is_reported() {
         assert_eq!(client.store(1, 4096).await, Ok(()));
         let mut poisoned_disks = node.watch_poisoned_disks();
         assert!(poisoned_disks.borrow_and_update().is_empty());
-        // Wait until the disk store has finished zeroing space ahead, so that the injected failure
-        // hits the flush of the next record.
+        // The disk store zeroes space ahead of its writes. Wait until that has finished, so that
+        // the injected failure hits the flush of the next record.
         crate::support::wait_until_idle(&disk);
         disk.set_faults(Faults {
             flushes_before_failure: Some(0),

@@ -164,9 +164,9 @@ impl Client {
             .unwrap();
     }
 
-    /// Writes the bytes produced by `fill` to one of the node's staging slots (the buffers into
-    /// which peers write shard records), without waiting for the response. `fill` returns the
-    /// number of bytes to write.
+    /// Writes the bytes produced by `fill` to one of the node's staging slots, without waiting for
+    /// the response. A staging slot is a buffer into which a peer writes shard records. `fill`
+    /// returns the number of bytes to write.
     async fn write(&self, slot: u16, fill: impl FnOnce(&mut Buffer) -> usize) {
         let mut buffer = self.domain.pool().lease(RECORD_BYTES_MAX).await.unwrap();
         let length = fill(&mut buffer);
@@ -182,8 +182,8 @@ impl Client {
         );
     }
 
-    /// Returns the staging slot and result of the next `Stored` message. Saves the new grant
-    /// (remote write key) that the node issues for that slot.
+    /// Returns the staging slot index and the result from the next `Stored` message. Saves the new
+    /// grant (remote write key) that the node issues for that slot.
     async fn next_stored(&mut self) -> Option<(u16, Result<(), ShardError>)> {
         match self.next_message().await? {
             FromNode::Stored {

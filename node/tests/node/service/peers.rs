@@ -10,8 +10,8 @@ use tenfour_placement::{
 use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::{ClusterId, NodeId};
 
-/// Returns a map with one node, one disk and one placement group. The group's first slot is on
-/// `first_slot_disk`, and all others are on the test disk.
+/// Returns a cluster map with one node, one disk and one placement group. The placement group
+/// assigns shard 0 to `first_slot_disk`, and all other shards to the test disk.
 fn map_at_epoch(epoch: u64, first_slot_disk: DiskId, node_state: NodeState) -> Arc<ClusterMap> {
     let make_slot = |index| Slot {
         disk: if index == 0 { first_slot_disk } else { DISK_ID },
@@ -206,8 +206,9 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
 fn disconnected_clients_leak_no_staging_slots() {
     run(async |provider| {
         let cluster = NodeFixture::start(provider).await;
-        // Each client takes 16 staging slots, and only 30 MiB of staging memory is available. If a
-        // disconnected client's slots leaked, the next client would get fewer than 16.
+        // Each client takes 16 staging slots (buffers for incoming shards), and only 30 MiB of
+        // staging memory is available. If a disconnected client's slots leaked, the next client
+        // would get fewer than 16.
         for round in 0..12_u64 {
             let client = loop {
                 let hello = Hello {

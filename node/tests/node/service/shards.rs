@@ -189,8 +189,8 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             ShardError::NotFound
         );
         assert_eq!(client.store(1, 4096).await, Ok(()));
-        // Send a zero-length write. The slot still holds the previous record, which must not be
-        // accepted as a new one.
+        // Send a zero-length write. The staging slot still holds the previous record, which must
+        // not be accepted as a new one.
         client
             .connection
             .write(

@@ -1,5 +1,6 @@
-//! A disk keeps serving requests while its index is rebuilt: it accepts writes, returns the shards
-//! indexed so far, and never reports an unindexed shard as missing.
+//! A disk keeps serving requests while its shard index is rebuilt in the background (backfill). It
+//! accepts writes, returns the shards indexed so far, and never reports an unindexed shard as
+//! missing.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::damaged::{retry_until_rebuilt, retry_while_busy};

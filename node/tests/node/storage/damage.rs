@@ -62,7 +62,8 @@ fn flipped_bit_damages_only_its_record() {
                 (Ok(()), Ok(())),
                 "offset {offset}"
             );
-            // A repaired copy must be written, not deduplicated against the damaged one.
+            // The store must write the repaired shard, and not skip it as a duplicate of the
+            // damaged record.
             assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
             assert_eq!(fetch(&disk_store, 1, shard_bytes), Ok(()));
             assert_eq!(disk_store.status().shards, 3);
@@ -435,7 +436,7 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
         "a few unreadable shards must not poison the disk"
     );
 
-    // A successful verification clears a shard's damage mark, and so does storing the shard again.
+    // A shard is removed from `damaged_keys` when it passes verification or is stored again.
     fixture.disk.set_faults(Faults::default());
     assert_eq!(verify(&disk_store, 0, SMALL_BYTES), Ok(()));
     assert_eq!(disk_store.damaged_keys(), [key(1, SMALL_BYTES)]);

@@ -1,5 +1,5 @@
 //! Tests that acknowledged shards are durable despite failed writes, failed flushes and thread
-//! panics.
+//! panics. Such a failure *poisons* the disk, which takes it out of service.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{
@@ -240,8 +240,8 @@ fn recovery_flushes_records_left_in_page_cache() {
         "the test requires that the record was not yet flushed when the process died"
     );
     fixture.disk = disk_after_crash;
-    // Delay flushes. Otherwise the flush after pre-zeroing a segment could make the record durable
-    // before the power cut.
+    // Delay flushes. Otherwise the store could zero space ahead and flush it, which would also make
+    // the record durable before the power cut.
     fixture.disk.set_faults(Faults {
         flush_delay: Duration::from_millis(300),
         ..Faults::default()

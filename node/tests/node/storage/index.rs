@@ -1,4 +1,4 @@
-//! Tests of the disk's shard index. It only records where each shard copy is stored, so losing it
+//! Tests of the disk's shard index. The index only records where each shard is stored, so losing it
 //! must lose no data.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
@@ -12,7 +12,7 @@ use tenfour_node::disk::{Disk, Faults, RealDisk};
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
-/// Lists the keys of all shard copies, fetching `page_size` at a time.
+/// Lists the keys of all stored shards, fetching `page_size` at a time.
 fn list_all_copies(disk_store: &TestStore, page_size: usize) -> Vec<tenfour_node::store::ShardKey> {
     let (mut keys, mut cursor) = (Vec::new(), None);
     loop {
@@ -293,8 +293,8 @@ fn descriptor_exhaustion_subprocess() {
     let result_receivers: Vec<_> = (100..300)
         .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
         .collect();
-    // The last write needs a new segment, so it must still be pending. The wait also gives the
-    // store time to poison the disk, which it must not do for lack of file descriptors.
+    // The last write needs a new segment, so it must still be pending. The wait would also expose a
+    // store that wrongly poisons the disk (takes it out of service) for lack of file descriptors.
     assert!(
         result_receivers
             .last()

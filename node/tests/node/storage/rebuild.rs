@@ -95,8 +95,8 @@ fn index_damaged_anywhere_is_rebuilt() {
     for path in list_files(&intact_index_dir) {
         let relative_path = path.strip_prefix(&intact_index_dir).unwrap().to_owned();
         let file_bytes = path.metadata().unwrap().len();
-        // Also corrupt the section count that follows the `TOC!` marker in each fjall table file,
-        // because fjall allocates memory based on that count.
+        // Also corrupt the section count that follows the `TOC!` marker in each table file of fjall
+        // (the index's LSM store). fjall allocates memory based on that count.
         let section_count_offset = std::fs::read(&path)
             .unwrap()
             .windows(4)
@@ -176,8 +176,8 @@ fn losing_segment_summaries_in_fjall_journal_loses_no_shard() {
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     (20..60).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
-    // Flush only the `rows` keyspace. The rows are then in a table file, while the newest segment
-    // summaries are only in fjall's journal.
+    // Flush only the `rows` keyspace. The rows are then in a table file. The newest segment
+    // summaries (live record and byte counts) are only in fjall's journal.
     flush_memtables(&fixture.index_dir(), &["rows"]).unwrap();
     let index_dir = fixture.index_dir();
     let journal_path = list_files(&index_dir)

@@ -322,8 +322,8 @@ fn compaction_of_large_records_terminates_and_frees_full_disk() {
         "expected one pair of shards in each segment that is not reserved, but stored {pair_count} pairs"
     );
     delete_all(&disk_store, 1000..1000 + pair_count, small_bytes);
-    // A segment has space for only about two large records, so compaction cannot remove all dead
-    // space. It must still stop.
+    // A segment has space for only about two large records, so compaction cannot reclaim all the
+    // space of the deleted shards. Compaction must stop nevertheless.
     wait_for_compaction(&disk_store);
     assert!((0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));

@@ -20,22 +20,23 @@ use tenfour_types::Level;
 use tenfour_types::record::{Stamp, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
-/// The feature level of the older release (commit d270f17), which reads all headers at every
-/// startup.
+/// The cluster feature level of the older release (commit d270f17). That release reads all segment
+/// headers at every startup.
 const OLD_RELEASE_LEVEL: Level = Level(2);
 const SEGMENT_BYTES: u32 = 64 << 10;
 /// Two shards of this size fill a segment.
 const SHARD_BYTES: usize = 20_032;
 /// Maximum number of segments that a node scans before it starts serving a disk.
 const FOREGROUND_SEGMENTS_MAX: usize = 64;
-/// File name of the generation journal, which records each new or reused segment, so that startup
-/// knows which headers are newer than the checkpoint.
+/// File name of the generation journal. A *generation* is one use of a segment file. The journal
+/// records each new generation, so that startup knows which headers are newer than the checkpoint.
 const GENERATION_JOURNAL_FILE: &str = "lives";
 
 const DISK_SETTINGS: fn() -> DiskSettings = || settings(SEGMENT_BYTES, 1000);
 
-/// Creates a disk and reopens it at `feature_level`. Reopening trims fjall's preallocated journal
-/// file, so that tests can go by the file's length.
+/// Creates a disk and reopens it at `feature_level`. fjall, which stores the index, trims its
+/// preallocated journal file on reopening. Tests can then use the file's length to measure what was
+/// written.
 fn create_at_level(fixture: &Fixture, feature_level: Level) -> TestStore {
     drop(create(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
     open_at_level(fixture, feature_level).0

@@ -36,8 +36,8 @@ pub(super) struct TopicMetadata {
 
 pub(super) struct ProduceResponse {
     pub(super) error_code: i16,
-    /// How long to wait before the next request. Throttling does not show whether the record was
-    /// stored; only `error_code` does.
+    /// How long the broker asks the client to wait before its next request. This says nothing about
+    /// whether the record was stored; only `error_code` does.
     pub(super) throttle_time: Duration,
 }
 

@@ -1,5 +1,6 @@
-//! Grant handles, held by the granting side. Memory granted for writing becomes readable locally
-//! only after the grant is *sealed*: revoked, with no WRITE still in progress.
+//! Handles through which a process owns its grants. A grant permits a peer to access a range of
+//! local memory. Memory granted for writing becomes readable locally only after the grant is
+//! *sealed*: revoked, with no WRITE still in progress.
 
 use super::{ADDRESS_BASE, AccessRight, GrantHandle, GrantKey, GrantTable, GrantedMemory};
 use crate::memory::{Buffer, DeviceRegion, Frozen};
@@ -15,7 +16,7 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct Open;
 
-/// Allows the peer of one connection to WRITE to exactly this range, until the grant is sealed,
+/// Allows the peer of one connection to WRITE to one range of a buffer, until the grant is sealed,
 /// dropped or expired.
 ///
 /// The bytes are accessible only through [`Grant::seal`], so they are never read while the peer can
@@ -33,8 +34,8 @@ impl Grant<Open> {
         self.handle.remote
     }
 
-    /// Revokes the grant, waits for any WRITE in progress to finish or be aborted, and returns the
-    /// bytes. Usually does not have to wait.
+    /// Revokes the grant and returns the bytes. If a WRITE is in progress, which is unusual, waits
+    /// for it to finish or be aborted.
     pub async fn seal(self) -> SealedBuffer {
         let Self {
             mut handle, range, ..
@@ -117,8 +118,8 @@ impl fmt::Debug for SealedBuffer {
     }
 }
 
-/// Allows the peer of one connection to READ exactly this range, until the grant is revoked,
-/// dropped or expired. The bytes are immutable.
+/// Allows the peer of one connection to READ one range of immutable memory, until the grant is
+/// revoked, dropped or expired.
 pub struct ReadGrant {
     handle: GrantHandle,
 }
@@ -140,8 +141,8 @@ impl fmt::Debug for ReadGrant {
     }
 }
 
-/// Allows the peer of one connection to READ or WRITE exactly this range of GPU memory, until the
-/// grant is revoked, dropped or expired.
+/// Allows the peer of one connection to READ or WRITE one range of GPU memory, until the grant is
+/// revoked, dropped or expired.
 pub struct DeviceGrant {
     handle: GrantHandle,
 }
@@ -155,7 +156,7 @@ impl DeviceGrant {
     /// Revokes the grant, and waits until the peer can no longer access the memory.
     pub async fn revoke(mut self) {
         if let Err(receiver) = self.handle.revoke(true) {
-            // No buffer is sent back; the sender is dropped once the key is revoked.
+            // GPU grants have no buffer to send back. The channel closes once the key is revoked.
             let _ = receiver.await;
         }
     }
@@ -240,7 +241,7 @@ pub(crate) fn grant_read(
     Ok(ReadGrant { handle })
 }
 
-/// Key allocator for providers that check accesses in software (`shm` and `tcp`).
+/// Key allocator for the transports that check accesses in software (`shm` and `tcp`).
 pub(crate) fn random_key(
     _address: u64,
     _bytes: u32,

@@ -41,7 +41,8 @@ impl AddressHandle {
         domain: &Arc<ProtectionDomain>,
         mut attributes: ibv_ah_attr,
     ) -> io::Result<Self> {
-        // SAFETY: a live domain and a structure of the right type, which is copied.
+        // SAFETY: the domain is live, and `attributes` is valid for the call. The library copies
+        // it.
         let handle = unsafe { ibv_create_ah(domain.as_ptr(), &raw mut attributes) };
         let handle = NonNull::new(handle).ok_or_else(io::Error::last_os_error)?;
         Ok(Self {
@@ -65,7 +66,8 @@ impl Drop for AddressHandle {
     }
 }
 
-/// Builds the address attributes for reaching `target` from `port` and `local_gid`.
+/// Builds the address attributes for reaching `target` from the local `port`, with `local_gid` as
+/// the source GID.
 pub(super) fn address_attributes(
     target: &DynamicTarget,
     port: &Port,

@@ -1,8 +1,8 @@
 //! A dynamically connected (DC) initiator: a queue pair without a fixed peer. Each work request
-//! names a DC target, to which the device connects on demand.
+//! names a remote endpoint (a DC target), to which the device connects on demand.
 //!
-//! An initiator is created once and leased to one transfer at a time ([`super::initiator_pool`]).
-//! After a failure, the initiator is in the error state and is reset for reuse. The kernel defines
+//! An initiator is created once and leased to one transfer at a time ([`super::initiator_pool`]). A
+//! failure puts the initiator in the error state, and `reset` makes it reusable. The kernel defines
 //! the allowed state transitions (`modify_dci_qp_is_ok` in `mlx5_ib`).
 //!
 //! Invariant: while an initiator is not leased, `post` fails and the device moves no data for it.
@@ -25,7 +25,7 @@ use rdma_sys::{
 use std::io;
 use std::mem::zeroed;
 
-/// Maximum number of outstanding READs, if the device supports that many.
+/// Upper limit on outstanding READs. The device's own limit applies if it is lower.
 const OUTSTANDING_READS_MAX: i32 = 16;
 
 struct QueuePairState {
@@ -101,7 +101,8 @@ impl InitiatorQueuePair {
         self.number
     }
 
-    /// Prepares the queue pair for a transfer.
+    /// Marks the queue pair as leased to a transfer. If it is new or was reset, first moves it to
+    /// the ready-to-send (RTS) state.
     pub(super) fn activate(&self, port: &Port) -> io::Result<()> {
         let mut qp_state = self.qp_state.write();
         match qp_state.phase {
@@ -213,13 +214,13 @@ impl InitiatorQueuePair {
         {
             let qp_state = self.qp_state.read();
             if qp_state.phase == Phase::InUse {
+                // Enter the error state first, so that a concurrent `post` finishes sooner.
                 // SAFETY: a live queue pair.
-                // Enter the error state first, so that a concurrent post finishes sooner.
                 unsafe { enter_error_state(qp_state.raw.pair) };
             }
         }
-        // Hold the write lock throughout, so that a concurrent caller cannot return before the
-        // queue pair is reset.
+        // Hold the write lock throughout, so that a concurrent call to `reset` cannot return before
+        // the queue pair is reset.
         let mut qp_state = self.qp_state.write();
         if qp_state.phase != Phase::InUse {
             return !qp_state.is_leaked;

@@ -1,5 +1,6 @@
-//! A domain's pool of dynamically connected (DC) initiators. Initiators are created on demand, up
-//! to a limit.
+//! The pool of dynamically connected (DC) initiators of one `ForeignDomain`. An initiator is a
+//! queue pair that can reach any remote DC endpoint (a DC target). Initiators are created on
+//! demand, up to a limit.
 //!
 //! Each initiator is leased to one transfer at a time. Sharing an initiator would make transfers
 //! block each other, because an initiator switches to another DC target only after the previous
@@ -38,7 +39,8 @@ pub(super) struct Initiator {
     pub(super) queue_pair: InitiatorQueuePair,
     pub(super) queue: CompletionQueue,
     pub(super) _domain: Arc<ProtectionDomain>,
-    /// Identifies this initiator's completion queue in the events of the completion channel.
+    /// Identifies this initiator's completion queue in the events of the completion channel. The
+    /// `Link` of each transfer that leases this initiator uses it as its id.
     pub(super) number: usize,
 }
 
@@ -88,8 +90,9 @@ impl Initiator {
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut stale_completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
         while self.queue.poll(&mut stale_completions) > 0 {}
-        // Arm the queue only after draining it. Otherwise the previous transfer's completions could
-        // use up the one-shot event before the new transfer listens for it.
+        // Arm the queue only after draining it. Arming requests a single event. Otherwise a
+        // completion of the previous transfer could raise that event before the new transfer
+        // listens for it.
         self.queue.arm()?;
         self.queue_pair.activate(port)
     }

@@ -1,9 +1,9 @@
 //! A `Link` is one queue pair to a third-party client. It tracks the outstanding operations and
 //! their completions.
 //!
-//! Every operation is signalled, and its completion is matched by id, so threads may post in any
-//! order. As on the device itself, the first failure closes the queue pair and flushes all
-//! outstanding operations.
+//! Every operation requests a completion, which is matched to it by work request id. Threads may
+//! therefore post in any order. The first failure closes the queue pair and flushes all outstanding
+//! operations, as the device itself does.
 //!
 //! Invariant: an operation's memory is released only when the operation completes, or after the
 //! queue pair has been destroyed or reset.
@@ -35,8 +35,8 @@ const POLL_BATCH_SIZE: usize = 8;
 /// requests larger than this are posted through `spawn_blocking`.
 const BLOCKING_POST_THRESHOLD_BYTES: usize = 64 << 10;
 
-/// The memory that an operation holds until it completes: a `Buffer` for a READ, or a `Frozen` for
-/// a WRITE.
+/// The memory that an operation holds until it completes: a writable `Buffer` for a READ, or an
+/// immutable view (`Frozen`) for a WRITE.
 pub(super) enum OperationMemory {
     Buffer(Buffer),
     Frozen(Frozen),
@@ -150,7 +150,8 @@ impl Link {
             })
     }
 
-    /// Registers exactly this range of the pool, for access by the queue pair's peer.
+    /// Registers exactly this range of the memory pool, so that the queue pair's peer can access
+    /// it.
     pub(super) fn register(
         &self,
         offset: usize,
@@ -164,8 +165,8 @@ impl Link {
             .base()
             .as_ptr()
             .wrapping_add(offset);
-        // SAFETY: the range belongs to a buffer, so it is inside the pool's mapping. The region's
-        // holder keeps this link alive, and with it the pool.
+        // SAFETY: the range belongs to a buffer, so it is inside the pool's mapping. The caller
+        // keeps this link alive for as long as the region, and the link keeps the pool alive.
         unsafe {
             Region::register(
                 &self.domain,
@@ -198,8 +199,8 @@ impl Link {
                     && bytes <= frozen.len(),
             ),
         };
-        // The pool is registered only in the common protection domain, so a queue pair with its own
-        // protection domain (`PeerAccess::WriteOnly`) cannot post operations.
+        // The memory pool is registered only in the shared protection domain. A queue pair with its
+        // own protection domain (`PeerAccess::WriteOnly`) therefore cannot post READs or WRITEs.
         let is_shared_domain = Arc::ptr_eq(&self.domain, &self.domain_state.domain);
         let length = u32::try_from(bytes)
             .ok()
@@ -303,7 +304,8 @@ impl Link {
         }
     }
 
-    /// Rearms the completion queue after it raised an event, and handles all its completions.
+    /// Handles an event from the completion queue: rearms the queue, then processes all queued
+    /// completions.
     pub(super) fn on_completion_event(&self) {
         if let Err(error) = self.transport.queue().arm() {
             tracing::error!(%error, "failed to arm an RDMA completion queue");
@@ -368,9 +370,11 @@ impl Link {
         self.immediate_notify.notify_waiters();
     }
 
-    /// Closes the queue pair; idempotent. Operation `failed_id` fails with `error`, and the others
-    /// fail with `Flushed`. If `failed_id` is `None`, all fail with `error`. The device transfers
-    /// no data for this queue pair after this returns.
+    /// Closes the queue pair and fails all outstanding operations. Idempotent.
+    ///
+    /// The operation with the id `failed_id` fails with `error`, and the others fail with
+    /// `Flushed`. If `failed_id` is `None`, all fail with `error`. The device transfers no data for
+    /// this queue pair after this returns.
     pub(super) fn fail(&self, failed_id: Option<u64>, error: OperationError) {
         let (pending_operations, is_idle) = {
             let mut state = self.state.lock();
@@ -395,8 +399,8 @@ impl Link {
     }
 }
 
-/// Closes the queue pair if the caller is cancelled while another thread is posting its WRITE.
-/// Otherwise that WRITE could reach the peer at any later time.
+/// Closes the queue pair if a `Link::post` future is dropped while a blocking thread is still
+/// posting its WRITE. Otherwise that WRITE could reach the peer at any later time.
 struct CloseOnCancelGuard<'a>(Option<&'a Link>);
 
 impl Drop for CloseOnCancelGuard<'_> {

@@ -55,11 +55,11 @@ pub(super) struct Mlx5QueuePairEx {
 }
 
 impl Mlx5QueuePairEx {
-    /// Sets the DC target of the work request being built.
+    /// Sets the remote endpoint (DC target) of the work request being built.
     ///
     /// # Safety
-    /// `this` must belong to a live queue pair between `ibv_wr_start` and `ibv_wr_complete`, and
-    /// the address handle must be alive.
+    /// `this` must belong to a live queue pair, and the call must come between `ibv_wr_start` and
+    /// `ibv_wr_complete`. The address handle must be alive.
     pub(super) unsafe fn set_dc_address(
         this: NonNull<Self>,
         address_handle: *mut ibv_ah,
@@ -91,7 +91,8 @@ pub(super) struct Mlx5 {
     to_mlx5_qp_ex: ToMlx5QueuePairExFn,
 }
 
-/// The three handles of one queue pair. The holder must destroy the queue pair.
+/// The basic, extended and mlx5-specific handles of one queue pair. The owner of this struct must
+/// destroy the queue pair.
 pub(super) struct RawQueuePair {
     pub(super) pair: NonNull<ibv_qp>,
     pub(super) qp_ex: NonNull<ibv_qp_ex>,

@@ -1,14 +1,16 @@
-//! Implements `crate::foreign`: queue pairs for third-party clients, which are connected manually
-//! instead of through the RDMA connection manager.
+//! Implements `crate::foreign`: queue pairs for third-party ("foreign") clients. These queue pairs
+//! are connected manually instead of through the RDMA connection manager.
 //!
 //! A `ForeignDomain` consists of one device, one protection domain and one memory pool, which is
 //! registered for local access only. Each queue pair has its own completion queue, so that no queue
 //! pair can starve another. All completion queues signal one completion channel. A task waits on
-//! that channel and passes each event to its queue pair ([`link`]).
+//! that channel and passes each event to the `Link` that tracks the queue pair's operations
+//! ([`link`]).
 //!
 //! [`port`] selects a queue pair's source GID, and [`queue_pair`] moves the queue pair to the
-//! ready-to-send state. On mlx5 devices ([`mlx5`]), dynamically connected (DC) targets are reached
-//! through leased queue pairs ([`initiator_pool`]).
+//! ready-to-send state. mlx5 devices ([`mlx5`]) also support the dynamically connected (DC)
+//! transport. Each transfer to a remote DC endpoint (a DC target) leases a queue pair from
+//! [`initiator_pool`].
 //!
 //! Invariant: everything that the device can still access stays alive. A queue pair is destroyed
 //! first. Only then are its operations' memory, its completion queue and its protection domain
@@ -292,8 +294,8 @@ impl ForeignDomainState {
         Ok(())
     }
 
-    /// Creates the `Link` for a queue pair, and routes the completion events tagged with
-    /// `link_number` to it.
+    /// Creates and registers the `Link` for a queue pair. The completion task then passes it every
+    /// event that is tagged with `link_number`.
     fn add_link(
         self: &Arc<Self>,
         link_number: usize,
@@ -454,8 +456,8 @@ impl ForeignPair {
         self.link().next_arrival().await
     }
 
-    /// Lets the peer write to exactly this buffer until the returned `ExposedMemory` is revoked or
-    /// dropped. The queue pair must allow remote writes.
+    /// Lets the peer write to `memory` until the returned `ExposedMemory` is revoked or dropped.
+    /// The queue pair must allow remote writes.
     pub fn expose_for_write(&self, memory: Buffer) -> Result<ExposedMemory<Buffer>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if memory.is_host() || !self.link().pool().owns(&memory) {
@@ -464,8 +466,8 @@ impl ForeignPair {
         self.expose(memory, offset, bytes, Access::RemoteWrite)
     }
 
-    /// Lets the peer read exactly this buffer until the returned `ExposedMemory` is revoked or
-    /// dropped. The queue pair must allow remote reads and writes.
+    /// Lets the peer read `memory` until the returned `ExposedMemory` is revoked or dropped. The
+    /// queue pair must have been created with `PeerAccess::ReadWrite`.
     pub fn expose_for_read(&self, memory: Frozen) -> Result<ExposedMemory<Frozen>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if memory.is_host() || !self.link().pool().owns_frozen(&memory) {

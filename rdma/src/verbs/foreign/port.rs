@@ -3,8 +3,8 @@
 //! RoCE requires both ends to use the same address family and RoCE version, but the peer's GID
 //! reveals only the family. For IPv4 and global IPv6 peers, we select RoCE v2, which all known
 //! clients use. For link-local peers, we select the port's first link-local GID, preferring RoCE
-//! v1. This is normally the GID at index 0, which the test clients of AMD's hipObject library also
-//! use on their side.
+//! v1. That GID is normally at index 0. The test clients of AMD's hipObject library also use index
+//! 0.
 
 use super::super::context::Context;
 use super::super::device::SYSFS_DEVICES_DIR;

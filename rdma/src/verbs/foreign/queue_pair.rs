@@ -1,5 +1,6 @@
-//! A queue pair that is moved through its states (INIT, RTR, RTS, error) without the connection
-//! manager.
+//! A reliable connected queue pair that this module moves through its states itself, without the
+//! RDMA connection manager. The states are INIT, ready to receive (RTR), ready to send (RTS) and
+//! error.
 //!
 //! Its parameters match those of the publicly available S3-over-RDMA clients, which allow only one
 //! outstanding READ (`max_rd_atomic`) in each direction. As in those clients, each end uses its
@@ -30,7 +31,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(super) const SENDS_MAX: u32 = 16;
 /// Maximum number of outstanding receives.
 pub(super) const RECEIVES_MAX: u32 = 4;
-/// Makes the peer wait 0.64 ms after a receiver-not-ready NAK.
+/// The `min_rnr_timer` code for 0.64 ms: how long the peer waits after a receiver-not-ready NAK.
 const RNR_TIMER: u8 = 12;
 const HOP_LIMIT: u8 = 64;
 
@@ -43,7 +44,8 @@ unsafe impl Sync for QueuePairPointer {}
 
 pub(super) struct ManualQueuePair {
     handle: RwLock<Option<QueuePairPointer>>,
-    /// Set if the device failed to destroy the queue pair. Accessed under the write lock.
+    /// Set if the device failed to destroy the queue pair. Accessed under the write lock of
+    /// `handle`.
     is_leaked: AtomicBool,
     number: u32,
 }
@@ -197,8 +199,8 @@ impl ManualQueuePair {
             // `post` return sooner.
             unsafe { enter_error_state(handle.0) };
         }
-        // Hold the write lock throughout, so that a concurrent caller cannot return before the
-        // queue pair is destroyed.
+        // Hold the write lock throughout, so that a concurrent call to `destroy` cannot return
+        // before the queue pair is destroyed.
         let mut handle_guard = self.handle.write();
         let Some(handle) = handle_guard.take() else {
             return !self.is_leaked.load(Ordering::Relaxed);

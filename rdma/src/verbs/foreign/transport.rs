@@ -1,6 +1,7 @@
 //! The two kinds of queue pair that can reach a third-party client. A reliable connected (RC) queue
-//! pair belongs to one `Link`, and is connected once. A dynamically connected (DC) initiator is
-//! leased from a pool, and connects to its target on demand.
+//! pair belongs to one connection (`Link`), and is connected once. A dynamically connected (DC)
+//! queue pair, called an initiator, is leased from a pool for one transfer. It connects to the
+//! remote endpoint on demand.
 
 use super::super::ffi::CompletionQueue;
 use super::super::queue_pair::WorkRequest;
@@ -68,8 +69,10 @@ impl Transport {
     }
 
     /// Destroys an RC queue pair, or ends a DC initiator's transfer. Returns true if the device is
-    /// guaranteed to move no more data for the `Link` in either direction. `is_idle` means that no
-    /// operation was outstanding and none has failed, so a DC initiator needs no reset.
+    /// guaranteed to move no more data for this connection in either direction.
+    ///
+    /// `is_idle` means that no operation is outstanding and none has failed. An idle DC initiator
+    /// needs no reset.
     pub(super) fn stop(&self, is_idle: bool) -> bool {
         match self {
             Self::Rc(queue_pair, _) => queue_pair.destroy(),

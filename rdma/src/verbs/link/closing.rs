@@ -28,14 +28,14 @@ pub(super) struct WindowGrant {
     /// A registration for this grant alone, if the device needs one. It is deregistered after the
     /// memory window is released.
     pub(super) region: Option<Region>,
-    /// For memory outside the pool: the registration that the window is bound to. The registration
-    /// is dropped after the window and before the memory.
+    /// If the range is in externally owned memory (`adopted_memory`): the registration that the
+    /// window is bound to. The registration is dropped after the window and before the memory.
     pub(super) host_registration: Option<Arc<AdoptedMemoryRegistration>>,
     pub(super) adopted_memory: Option<Arc<AdoptedMemory>>,
 }
 
-/// A window whose key is being invalidated, with its revocation callback. Dropping it deallocates
-/// the window, unless `finish` has taken the window for reuse, and then runs the callback.
+/// A memory window whose key is being invalidated. Dropping this value deallocates the window and
+/// then runs the revocation callback. To reuse the window instead, call `finish`.
 pub(super) struct ClosingWindow {
     grant: Option<WindowGrant>,
     on_revoked: Option<RevocationCallback>,
@@ -88,8 +88,8 @@ impl Permission for WindowGrant {
             return drop(closing_window);
         };
         // An invalidation that is queued behind in-flight READs, WRITEs or SENDs can take a long
-        // time, so busy-wait for it only if there are none. Otherwise the task that polls
-        // completions finishes the revocation.
+        // time. Busy-wait for it only if no such request is in flight. Otherwise the task that
+        // polls completions finishes the revocation.
         if link.post_invalidation(closing_window).is_none()
             && link.state.lock().posted_data_request_count == 0
         {
@@ -112,15 +112,15 @@ impl Drop for WindowGrant {
         {
             link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
             if !binding.is_completed() {
-                // Move the queue pair to the error state. The device then flushes the binding
+                // Move the queue pair to the error state. The device then flushes the bind request
                 // instead of executing it, so the window can be freed.
                 link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
                 link.device_qp.fail();
                 link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
             }
             if !binding.is_completed() {
-                // Another thread may be about to post the binding, so leak it rather than risk a
-                // use after free.
+                // Another thread may be about to post the bind request. Leak the window, its
+                // registrations and the memory rather than risk a use after free.
                 std::mem::forget((
                     binding,
                     self.region.take(),
@@ -131,7 +131,7 @@ impl Drop for WindowGrant {
             }
         }
         binding.deallocate();
-        // The region must be deregistered after the window that was bound to it is freed.
+        // Deregister the region only now that its window is deallocated.
         drop(self.region.take());
     }
 }

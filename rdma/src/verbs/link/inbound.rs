@@ -1,9 +1,10 @@
 //! Handling of incoming operations and failed completions.
 //!
-//! Received data is copied out of its message buffer (slot), and the receive is reposted
-//! immediately. The peer spends one flow-control credit per receive. That credit is returned only
-//! while `receive_queue`, which holds the messages that the application has not read yet, has
-//! space. If the application falls behind, the peer runs out of credits and must wait.
+//! Each posted receive has its own message buffer, called a slot. Received data is copied out of
+//! the slot, and the receive is reposted immediately. The peer spends one flow-control credit per
+//! receive. Messages wait in `receive_queue` until the application reads them, and credits are
+//! returned only while that queue has space. If the application falls behind, the peer runs out of
+//! credits and must wait.
 //!
 //! When the local device denies a peer's access, the only local sign is that the posted receives
 //! are flushed. So if a queue pair is in the error state although no local operation failed, a
@@ -25,8 +26,9 @@ use std::io;
 pub(in crate::verbs) const DATA_RECEIVES: u32 = 64;
 /// Credits are returned to the peer once this many receives have been consumed.
 ///
-/// Two kinds of message need no credit: credit returns (up to `DATA_RECEIVES / CREDIT_RETURN_THRESHOLD` at a
-/// time) and the final `Bye`. More than `DATA_RECEIVES` receives are therefore posted.
+/// Two kinds of message need no credit: credit returns and the connection's final message (`Bye`).
+/// Up to `DATA_RECEIVES / CREDIT_RETURN_THRESHOLD` credit returns can be in flight. Spare receives
+/// beyond `DATA_RECEIVES` are posted for these messages.
 const CREDIT_RETURN_THRESHOLD: u32 = 16;
 const _: () =
     assert!(DATA_RECEIVES / CREDIT_RETURN_THRESHOLD + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVES);
@@ -69,7 +71,6 @@ impl VerbsLink {
         Ok(())
     }
 
-    /// Handles the completion of a receive.
     pub(super) fn on_receive_completion(&self, slot: usize, completion: &ibv_wc) {
         if completion.status != status::IBV_WC_SUCCESS {
             self.state.lock().posted_receive_count -= 1;
@@ -162,8 +163,8 @@ impl VerbsLink {
         Some((parsed_receive, credits))
     }
 
-    /// Returns credits to the peer once there are enough to justify a SEND, provided that the
-    /// receive queue has space.
+    /// Returns credits to the peer if at least `CREDIT_RETURN_THRESHOLD` are owed and the receive
+    /// queue has space.
     pub(super) fn return_credits(&self) {
         if self.state.lock().owed_credits < CREDIT_RETURN_THRESHOLD {
             return;
@@ -176,8 +177,8 @@ impl VerbsLink {
         }
     }
 
-    /// Returns whether a batch of credits is owed to the peer and its return is not queued yet, as
-    /// happens while the receive queue is full.
+    /// Returns whether enough credits are owed to justify a credit return, but none is queued yet.
+    /// This happens while the receive queue is full.
     pub(super) fn owes_credits(&self) -> bool {
         let state = self.state.lock();
         state.owed_credits >= CREDIT_RETURN_THRESHOLD && !state.is_credit_return_queued
@@ -207,8 +208,8 @@ impl VerbsLink {
     }
 
     /// Handles a failed work request on the send queue. `is_data_request` is true if the request
-    /// belongs to the oldest outstanding operation, and false for an internal one, such as a window
-    /// bind or a credit return.
+    /// belongs to the application's oldest outstanding operation. It is false for a control
+    /// request, such as a window bind or a credit return.
     pub(super) fn on_send_failed(&self, completion_status: status::Type, is_data_request: bool) {
         let error = match completion_status {
             status::IBV_WC_WR_FLUSH_ERR => {

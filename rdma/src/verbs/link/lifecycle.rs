@@ -6,7 +6,8 @@
 //! 1. Wait briefly for the `Bye` (the final message) and all earlier requests to complete.
 //! 2. Disconnect, which moves the queue pair to the error state.
 //! 3. Wait for the device to flush outstanding requests.
-//! 4. Release the grants' windows.
+//! 4. Release the memory windows of all grants. A grant is a peer's permission to access a memory
+//!    range.
 //! 5. Destroy the queue pair.
 //! 6. Release the operations' memory and the connection manager id.
 //!
@@ -91,8 +92,8 @@ impl VerbsLink {
         }
     }
 
-    /// Returns the time at which the oldest queued operation's wait for a flow-control credit times
-    /// out, or `None` if it is not waiting for one.
+    /// If the oldest queued operation is waiting for a flow-control credit, returns the time at
+    /// which that wait times out.
     fn credit_wait_deadline(&self) -> Option<Instant> {
         let tunables = &self.pair.tunables;
         let timeout = tunables.receiver_not_ready_timer * (tunables.receiver_not_ready_retries + 1);
@@ -158,7 +159,8 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
             next_probe_at = Instant::now() + probe_interval;
         }
         // Publish a provisional wakeup time before scanning the grants. If a grant is created
-        // during the scan and expires before that time, `schedule_grant_expiry` wakes this task again.
+        // during the scan and expires before the provisional time, `schedule_grant_expiry` wakes
+        // this task again.
         *link.next_wakeup.lock() = next_probe_at;
         let next_grant_expiry = link.pair.grants.revoke_expired_on_device();
         link.check_credit_timeout();
@@ -233,8 +235,8 @@ async fn poll_until(link: &VerbsLink, condition: impl Fn() -> bool) {
 
 impl Drop for VerbsLink {
     fn drop(&mut self) {
-        // Tear down here in case the connection's task did not: the runtime may have shut down
-        // before the task finished, or the connection may never have been established.
+        // The connection's task may not have done the teardown: the runtime may have shut down
+        // first, or the connection may never have been established.
         self.pair
             .fail(ConnectionError::Closed, OperationError::Flushed)
             .into_iter()

@@ -1,5 +1,6 @@
-//! Posts queued work requests to the device, in order and from one thread at a time. Posting stops
-//! when the send queue is full or credits run out.
+//! Posts queued work requests to the device, in order and from one thread at a time. The requests
+//! of one `ibv_post_send` call form a chain. Posting stops when the send queue is full or the
+//! flow-control credits run out. Each credit stands for one receive that the peer has posted.
 //!
 //! On a software RDMA device, such as Soft-RoCE, the thread that posts a request also copies its
 //! data, so large chains are posted through `spawn_blocking`.
@@ -285,7 +286,8 @@ impl VerbsLink {
     }
 
     fn prepare_send_from_slot(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {
-        // SAFETY: the slot was free, and this request owns it until completion.
+        // SAFETY: this send slot (a registered message buffer) was free, and the request owns it
+        // until completion.
         let written_bytes = unsafe { self.message_slots.fill(slot, [&header.encode(), payload]) };
         let local = LocalBuffer {
             address: self.message_slots.address(slot),

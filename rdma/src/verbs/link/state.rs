@@ -40,8 +40,8 @@ pub(super) struct State {
     /// Number of consumed local receives whose credits have not been returned to the peer.
     pub(super) owed_credits: u32,
     pub(super) is_credit_return_queued: bool,
-    /// When the oldest queued operation started to wait for a credit. Set only if the missing
-    /// credit is all that keeps the operation from being posted.
+    /// When the oldest queued operation started to wait for a credit. `None` unless the lack of a
+    /// credit is the only thing that blocks the operation.
     pub(super) credit_wait_started_at: Option<Instant>,
     /// Number of receives posted to the device.
     pub(super) posted_receive_count: usize,
@@ -50,8 +50,8 @@ pub(super) struct State {
     /// Failed operations. The device may still access their memory, so they are held until the
     /// queue pair is destroyed.
     pub(super) failed_operations: Vec<Operation>,
-    /// Windows that the device did not invalidate before the connection ended. Teardown deallocates
-    /// them instead.
+    /// Memory windows that the device did not invalidate before the connection ended. Teardown
+    /// deallocates them instead.
     pub(super) windows_to_deallocate: Vec<ClosingWindow>,
 }
 
@@ -62,11 +62,11 @@ pub(super) enum ByeState {
     Sent,
 }
 
-/// A queued work request, with the sequence number of its operation.
+/// A work request that has not been posted to the device yet.
 pub(super) struct QueuedRequest {
     pub(super) sequence: u64,
-    /// Whether the device must report this request's completion. Set on the last request of a
-    /// chain.
+    /// Whether the device must report this request's completion. Of the requests that the
+    /// application submits together, only the last is signalled.
     pub(super) signalled: bool,
     pub(super) data: DataRequest,
 }
@@ -179,8 +179,8 @@ impl State {
         None
     }
 
-    /// Takes all windows that still wait for an invalidation, which the device will never execute
-    /// now that the connection has ended.
+    /// Takes all memory windows that are still waiting to be invalidated. Call this after the
+    /// connection has ended, when the device executes no more invalidations.
     pub(super) fn take_windows_to_deallocate(&mut self) -> Vec<ClosingWindow> {
         let queued_windows = std::mem::take(&mut self.control_queue)
             .into_iter()

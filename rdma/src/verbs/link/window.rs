@@ -1,23 +1,24 @@
 //! Remote access permissions (grants), enforced by the RDMA device. Each grant is a type 2 memory
 //! window bound to exactly one range, one queue pair and one access right.
 //!
-//! A window is bound by a work request on the connection itself, so a message that is posted later
-//! cannot reach the peer before the window is bound. However, the peer may learn the grant's key
-//! through another channel, so `open_window` also waits briefly for the bind to complete.
+//! A work request on the connection itself binds the window. A message that is posted later
+//! therefore cannot reach the peer before the window is bound. However, the peer may learn the
+//! grant's key through another channel, so `open_window` also waits briefly for the bind to
+//! complete.
 //!
-//! Another work request (`IBV_WR_LOCAL_INV`) closes the window. Once that request completes, no
-//! access is in progress, and no new access can succeed. The window is then reused for a later
+//! Another work request (`IBV_WR_LOCAL_INV`) invalidates the window. Once that request completes,
+//! no access is in progress, and no new access can succeed. The window is then reused for a later
 //! grant on the same connection.
 //!
-//! Windows are allocated during connection setup, reused, and freed only during teardown. The
-//! reason is that on hardware, allocating or freeing one is a firmware command that takes longer
-//! than a small transfer (`mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's
-//! `providers/mlx5/verbs.c` call the kernel).
+//! Windows are allocated during connection setup, reused, and freed only during teardown. On
+//! hardware, allocating or freeing a window is a firmware command, which takes longer than a small
+//! transfer. See `mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c`,
+//! which both call the kernel.
 //!
-//! A closed connection executes no work requests. Its windows are therefore closed by deallocation,
-//! which blocks until accesses in progress have finished.
+//! A closed connection executes no work requests. Its windows are therefore deallocated instead of
+//! invalidated. Deallocation blocks until accesses in progress have finished.
 //!
-//! Invariant: neither a window nor its memory is released until its binding has been executed,
+//! Invariant: neither a window nor its memory is released until its bind request has been executed,
 //! flushed or cancelled.
 
 use super::VerbsLink;
@@ -63,8 +64,8 @@ impl VerbsLink {
         free_window.map_or_else(|| MemoryWindow::allocate(&self.device.domain), Ok)
     }
 
-    /// Grants the peer read or write access to exactly this range. The range lies in the pool, or
-    /// in `adopted_memory` if that is given.
+    /// Grants the peer read or write access to exactly `bytes` bytes at `address`. The range lies
+    /// in the buffer pool, or in `caller_memory` (externally owned memory) if that is given.
     pub(crate) fn open_window(
         &self,
         address: u64,

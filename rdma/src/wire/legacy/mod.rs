@@ -36,8 +36,8 @@ impl EphemeralKeyPair {
     /// Generates a key pair with the kernel's random number generator. A user-space generator would
     /// repeat the parent's sequence in a forked process.
     pub(crate) fn generate() -> Result<Self, Unspecified> {
-        // Avoid AWS-LC's generator: its initial seeding is slow, and would delay even connections
-        // that end up unencrypted.
+        // Also avoid AWS-LC's generator because its initial seeding is slow. It would delay even
+        // connections that end up unencrypted.
         let mut seed = Zeroizing::new([0; 32]);
         getrandom::fill(&mut *seed).map_err(|_| Unspecified)?;
         let private_key = PrivateKey::from_private_key(&X25519, &*seed)?;

@@ -36,8 +36,8 @@ impl Sealer {
     }
 
     /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Stops when
-    /// the input ends, or after the record that brings the consumed input to at least `limit`
-    /// bytes. Returns the number of input bytes consumed.
+    /// the input ends, or once at least `limit` input bytes are consumed. The limit is checked only
+    /// between records. Returns the number of input bytes consumed.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,

@@ -1,7 +1,7 @@
 //! Browser sign-in: the authorization code flow with PKCE (OpenID Connect Core, RFC 6749 and 7636).
 //!
 //! Each sign-in attempt has one secret. The OAuth `state`, the `nonce` and the PKCE code verifier
-//! are three different hashes of that secret, so knowing one of them reveals neither the secret nor
+//! are three different hashes of that secret. Knowing one of them reveals neither the secret nor
 //! the other two.
 
 use super::fetch::{self, FormPost, ProviderResource};
@@ -15,7 +15,7 @@ use tenfour_outbound::events::Token;
 use tenfour_s3::query::percent_encode;
 use thiserror::Error;
 
-/// Maximum number of characters of unauthenticated input that an error message may quote.
+/// Maximum number of characters of untrusted input that an error message may quote.
 const QUOTED_CHARS_MAX: usize = 300;
 
 /// A sign-in failure, worded for the end user.
@@ -210,9 +210,9 @@ impl OAuthClient {
                 "the provider's response has no ID token; check that the provider supports the `openid` scope",
             )
         })?;
-        // Check only the nonce, which STS cannot check because it does not know about the sign-in
-        // attempt. STS verifies the rest of the token when the console page exchanges it for
-        // credentials.
+        // Check only the nonce here. STS verifies the rest of the token when the console page
+        // exchanges it for credentials. STS cannot check the nonce, because it does not know about
+        // the sign-in attempt.
         let token = UnverifiedToken::parse(&response.id_token)
             .ok_or_else(|| SignInError::rejected("the provider's ID token cannot be parsed"))?;
         if token.claim("nonce") != Some(attempt.hash_secret_for("nonce").as_str()) {

@@ -1,8 +1,8 @@
 //! HTTP client for identity providers.
 //!
 //! The destination of a request is not trusted. Any principal that may create providers can choose
-//! it, and so can a provider, through its discovery document or its DNS records. The following
-//! rules prevent server-side request forgery:
+//! the destination. A provider can also choose it, through its discovery document or its DNS
+//! records. The following rules prevent server-side request forgery:
 //!
 //! - HTTPS is required, unless both the provider's URL and the requested URL are on localhost.
 //! - A host may resolve to a loopback or link-local address only if the provider is on localhost,
@@ -61,9 +61,7 @@ pub enum FetchError {
 
 /// A form to POST to a provider.
 pub struct FormPost {
-    /// The URL-encoded body.
     pub form: String,
-    /// Value of the `Authorization` header.
     pub authorization: Option<String>,
 }
 
@@ -114,8 +112,9 @@ async fn fetch_with_lookup(
     let fetch_future = async {
         let forbids_local_addresses = !issuer.allows_local_addresses && !is_provider_on_localhost;
         let pinned_addresses = if !forbids_local_addresses && is_proxied(&uri) {
-            // If the name resolves to a local address, pin the resolved addresses, which makes the
-            // client bypass the proxy. Otherwise pin none, and let the proxy resolve the name.
+            // If the name resolves to a local address, restrict the client to the resolved
+            // addresses. The client then bypasses the proxy. Otherwise, pass no addresses, and let
+            // the proxy resolve the name.
             let resolved_addresses = timeout(PROXIED_LOOKUP_TIMEOUT.scaled(), lookup)
                 .await
                 .ok()
@@ -343,8 +342,9 @@ mod tests {
             error.to_string().contains("local_identity_providers"),
             "{error}"
         );
-        // Retry with `allows_local_addresses`. The first connection that the server accepts must
-        // start with a TLS handshake, which shows that the rejected fetch above never connected.
+        // Fetch again with `allows_local_addresses`. The first connection that the server accepts
+        // must start with a TLS handshake. This shows that the rejected fetch above never
+        // connected.
         let read_first_byte = async {
             let (mut client, _) = server.accept().await.unwrap();
             client.read_u8().await.unwrap()

@@ -1,5 +1,5 @@
-//! Settings for connections to identity providers: the allowed addresses, the trusted CA, and the
-//! bearer token to send.
+//! Settings for connections to identity providers, which OpenID Connect calls issuers: the allowed
+//! addresses, the trusted CA, and the bearer token to send.
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
@@ -80,7 +80,7 @@ impl IdentityProviderConfig {
     }
 }
 
-/// The connection settings of all identity providers, which OpenID Connect calls issuers.
+/// The connection settings of all issuers.
 pub struct Issuers {
     allows_local_addresses: bool,
     configs: Vec<IdentityProviderConfig>,
@@ -143,8 +143,11 @@ impl Issuer<'_> {
 
     /// Returns the `Authorization` header for a GET of `uri`, or `None` if no token should be sent.
     ///
-    /// A discovery document can point to any host. The token is therefore sent only to the issuer's
-    /// own origin, or over HTTPS to a host that is verified against the configured `ca_file`.
+    /// A discovery document can point to any host. The token is therefore sent only to:
+    ///
+    /// - the issuer's own origin, or
+    /// - an HTTPS host that is verified against the configured `ca_file`.
+    ///
     /// Kubernetes needs the second case, because the `jwks_uri` in its discovery document contains
     /// the API server's IP address.
     pub(super) async fn bearer_token(self, uri: &Uri) -> Result<Option<HeaderValue>, IssuerError> {

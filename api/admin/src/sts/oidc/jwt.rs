@@ -2,8 +2,8 @@
 //! parses the providers' keys (RFC 7517).
 //!
 //! The algorithm that a token names is accepted only if the verification key supports it. An
-//! attacker therefore cannot have a public RSA key used as an HMAC secret, and unsigned tokens are
-//! rejected.
+//! attacker therefore cannot make the gateway use a public RSA key as an HMAC secret. Unsigned
+//! tokens are rejected for the same reason.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

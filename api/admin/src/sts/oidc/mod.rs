@@ -2,8 +2,8 @@
 //! audience and subject.
 //!
 //! A provider's signing keys are located through its discovery document, and cached for an hour. A
-//! token signed with an unknown key triggers a refresh. Tokens come from unauthenticated clients,
-//! so each provider's keys are refreshed at most once every ten seconds.
+//! token signed with an unknown key triggers a refresh. Because unauthenticated clients can send
+//! such tokens, each provider's keys are refreshed at most once every ten seconds.
 
 pub mod code_flow;
 mod fetch;
@@ -134,8 +134,8 @@ pub async fn verify_token(
     Ok(claims.clone())
 }
 
-/// Returns the token's audiences: the authorized party (`azp`) if present, and otherwise all of
-/// `aud`.
+/// Returns the token's audiences. If the `azp` (authorized party) claim is present, it is the only
+/// audience. Otherwise, the audiences are the values of `aud`.
 pub fn audiences(claims: &Claims) -> Vec<&str> {
     match claims.get("azp").and_then(Value::as_str) {
         Some(authorized_party) => vec![authorized_party],
@@ -219,8 +219,9 @@ impl KeyCache {
             return cache.clone();
         }
         if caches.len() >= CACHED_PROVIDERS_MAX {
-            // `CACHED_PROVIDERS_MAX` equals IAM's limit, so a full map must contain providers that have
-            // been deleted. Clear the whole map; keys are fetched again on demand.
+            // `CACHED_PROVIDERS_MAX` equals IAM's limit on providers. A full map that lacks this
+            // provider must therefore contain deleted providers. Clear the whole map; keys are
+            // fetched again on demand.
             caches.clear();
         }
         let cache = Arc::new(Self {
@@ -279,8 +280,8 @@ struct DiscoveryDocument {
 /// document.
 async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<VerificationKey>, ProviderError> {
     let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
-        // The operator configured `jwks_url`, so treat it as the issuer's own URL when deciding
-        // whether it may be on localhost and may receive the bearer token.
+        // The operator configured `jwks_url`, so it is trusted like the issuer's own URL. It may
+        // therefore be on localhost, and may receive the bearer token.
         Some(url) => {
             fetch::request(url, Issuer { url, ..issuer }, ProviderResource::SigningKeys).await?
         }

@@ -1,6 +1,6 @@
-//! Delivers buffered access log lines by storing them as objects in the target bucket. The objects
-//! are written through the regular PUT path, on behalf of the source bucket's owner, who must also
-//! own the target bucket.
+//! Delivers S3 server access logs. The buffered lines of a logged bucket (the source) are stored as
+//! objects in its target bucket. The objects are written through the regular PUT path, on behalf of
+//! the source bucket's owner, who must also own the target bucket.
 
 use super::{AccessLogBuffer, LogKeyFormat, LogStream, LogTarget, PendingLines};
 use crate::dates::datetime_from_ms;
@@ -27,8 +27,8 @@ const DATE_PATH_FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year]/
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
 
-/// Flushes the logs every `interval`, whenever a log stream reaches the flush threshold, and once
-/// more at shutdown.
+/// Flushes the buffered lines every `interval`, whenever a `LogStream` reaches the flush threshold,
+/// and once more at shutdown.
 pub async fn run_delivery_loop(
     backend: &dyn Backend,
     logs: &AccessLogBuffer,

@@ -12,8 +12,8 @@ use time::macros::format_description;
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[day]/[month repr:short]/[year]:[hour]:[minute]:[second] +0000");
 
-/// Query parameters that select a subresource, each with the name that the subresource has in the
-/// operation field of Amazon's logs.
+/// Maps each query parameter that selects a subresource to that subresource's name in the log's
+/// operation field.
 const SUBRESOURCES: [(&str, &str); 31] = [
     ("uploads", "UPLOADS"),
     ("delete", "MULTI_OBJECT_DELETE"),
@@ -54,13 +54,12 @@ const SUBRESOURCES: [(&str, &str); 31] = [
 pub struct AccessLogEntry<'a> {
     /// Arrival time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The client's address.
     pub client_ip: Option<IpAddr>,
     pub requester: Option<&'a str>,
     pub request_id: &'a str,
     /// The operation name, as returned by [`operation_name`].
     pub operation: &'a str,
-    /// The key as it appears in the request path.
+    /// The object key as it appears in the request path.
     pub key: Option<&'a str>,
     /// Method, path with query, and HTTP version.
     pub request_line: (&'a str, &'a str, &'a str),
@@ -77,7 +76,7 @@ pub struct AccessLogEntry<'a> {
     pub turn_around_ms: Option<u64>,
     pub referer: Option<&'a str>,
     pub user_agent: Option<&'a str>,
-    /// The version that was requested or created.
+    /// The object version that was requested or created.
     pub version_id: Option<&'a str>,
     /// `SigV4` or `SigV2`.
     pub signature_version: Option<&'a str>,

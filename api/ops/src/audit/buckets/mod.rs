@@ -1,5 +1,5 @@
-//! S3 server access logging. Each gateway buffers log lines in Amazon's format, and stores them as
-//! objects in the target bucket that the source bucket's owner has configured.
+//! S3 server access logging. Each gateway buffers log lines in Amazon's format. It then stores the
+//! lines of a logged bucket (the source) as objects in the configured target bucket.
 //!
 //! Delivery is best effort, as on S3: buffered lines are lost if a gateway crashes, and new lines
 //! are dropped while the buffer is full.
@@ -24,8 +24,8 @@ use tokio::sync::Notify;
 pub const LOGGING_DOCUMENT: &str = "logging";
 /// Maximum total size of the buffered lines.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
-/// Maximum size of one log stream's buffered lines, so that a busy bucket leaves space for the
-/// others.
+/// Maximum size of the buffered lines of one `LogStream`, so that a busy bucket leaves space for
+/// the others.
 const STREAM_BYTES_MAX: usize = BUFFER_BYTES_MAX / 4;
 /// When a log stream's buffered lines reach this size, all streams are flushed without waiting for
 /// the delivery interval.
@@ -89,7 +89,7 @@ struct SharedBuffer {
     pending: Mutex<PendingLines>,
     /// Notified when a stream reaches `FLUSH_THRESHOLD_BYTES`.
     flush_needed: Notify,
-    /// Total number of dropped lines.
+    /// Number of lines dropped for any reason since the gateway started.
     total_dropped_lines: Arc<AtomicU64>,
 }
 
@@ -110,7 +110,7 @@ pub struct BucketLogWriter {
 }
 
 impl AccessLogBuffer {
-    /// Creates an empty buffer that counts dropped lines in `dropped_since_flush`.
+    /// Creates an empty buffer that counts dropped lines in `dropped_lines`.
     pub fn new(dropped_lines: Arc<AtomicU64>) -> Self {
         Self(Arc::new(SharedBuffer {
             total_dropped_lines: dropped_lines,
@@ -118,7 +118,7 @@ impl AccessLogBuffer {
         }))
     }
 
-    /// Returns the bucket's log, if logging is enabled for it.
+    /// Returns a writer for the bucket's access log, if logging is enabled for the bucket.
     pub fn for_bucket(&self, bucket_name: &BucketName, config: &Config) -> Option<BucketLogWriter> {
         let bucket_entry = config.buckets.get(bucket_name)?;
         let target =

@@ -23,12 +23,12 @@ const QUERY_CONDITION_KEYS: [(&str, &str); 4] = [
     ("versionId", "s3:VersionId"),
 ];
 
-/// Subresources whose PUT carries the object attribute (tags, retention or legal hold) in the body,
-/// not in headers.
+/// Subresources that set an object attribute (tags, retention or legal hold). Their PUT requests
+/// carry the attribute in the body, not in headers.
 const BODY_ATTRIBUTE_SUBRESOURCES: [&str; 3] = ["tagging", "retention", "legal-hold"];
 
 /// The source of a request's condition keys: the request as the client sent it, before it is
-/// rewritten for the S3 library.
+/// rewritten for the S3 library (`s3s`).
 pub struct HttpConditionSource {
     headers: HeaderMap,
     uri: Uri,
@@ -90,9 +90,9 @@ impl HttpConditionSource {
         })
     }
 
-    /// Whether a condition key may be derived from a header. The header must either describe the
-    /// client, or be one that the operation really uses; otherwise a client could satisfy a policy
-    /// with a header that has no effect.
+    /// Whether a condition key may be derived from a header. The header must describe the client,
+    /// or the operation must use it. Otherwise a client could satisfy a policy with a header that
+    /// has no effect.
     fn is_condition_header(&self, name: &str, query: &Query) -> bool {
         match name {
             "user-agent" | "referer" => true,

@@ -1,5 +1,6 @@
-//! Normalises `x-amz-copy-source` for s3s. S3 decodes `+` as a space (a literal plus is `%2B`), and
-//! accepts unencoded non-ASCII characters.
+//! Normalises `x-amz-copy-source` for the S3 library (s3s). Amazon S3 decodes `+` as a space (a
+//! literal plus is `%2B`) and accepts unencoded non-ASCII characters, so both are percent-encoded
+//! here.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};

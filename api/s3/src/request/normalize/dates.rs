@@ -1,6 +1,9 @@
-//! Normalises dates that s3s cannot parse. The Java SDK sends single-digit days, the Rust SDK sends
-//! fractional seconds, HTTP has two obsolete formats (RFC 9110, section 5.6.7), and `Expires` may
-//! be any text.
+//! Normalises dates that the S3 library (s3s) cannot parse:
+//!
+//! - The Java SDK sends single-digit days.
+//! - The Rust SDK sends fractional seconds.
+//! - HTTP has two obsolete formats (RFC 9110, section 5.6.7).
+//! - `Expires` may be any text.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -9,9 +12,9 @@ use tenfour_ops::dates::http_date;
 use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 use time::{OffsetDateTime, PrimitiveDateTime};
 
-/// Pairs of a date header's name and whether the header is ignored if its date is invalid (RFC
-/// 9110, section 13.1.3). Conditions that must not be skipped, such as those on a copy's source,
-/// are not ignored.
+/// The date headers, each with a flag: whether to ignore the header if its date is invalid (RFC
+/// 9110, section 13.1.3). The flag is false for conditions that must not be skipped, such as those
+/// on a CopyObject's source.
 const DATE_HEADERS: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),

@@ -1,5 +1,5 @@
-//! Identifies XML request bodies, and normalises them for s3s after their signature has been
-//! verified.
+//! Identifies XML request bodies, and normalises them for the S3 library (s3s) after their
+//! signature has been verified.
 
 use super::xml::normalize;
 use crate::body::buffered::{is_aws_chunked, verify_digests};

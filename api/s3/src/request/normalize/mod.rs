@@ -1,4 +1,4 @@
-//! Normalises requests that S3 accepts but the stricter s3s rejects:
+//! Normalises requests that Amazon S3 accepts, but that the S3 library (s3s) rejects:
 //!
 //! - An invalid `Range` (malformed, reversed, multiple ranges or another unit) is dropped.
 //! - Empty `x-amz-*` headers are dropped.
@@ -34,7 +34,7 @@ use tenfour_ops::attributes::RETAIN_UNTIL_HEADER;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::requester::Requester;
 
-/// The only object metadata header that `unparsable_headers` never hides from s3s. [`dates`]
+/// This header is stored with objects, but `unparsable_headers` never hides it from s3s. [`dates`]
 /// normalises it instead.
 const EXPIRES_HEADER: &str = "expires";
 
@@ -155,8 +155,8 @@ pub fn mark_for_normalization(parts: &mut request::Parts, has_xml_body: bool) {
 fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let is_unparsable = |name: &&HeaderName| {
         let mut values = headers.get_all(*name).iter();
-        // s3s also decodes RFC 2047 encoded words in metadata, and rejects text that only resembles
-        // one.
+        // s3s decodes RFC 2047 encoded words (`=?...?=`) in metadata, and rejects text that only
+        // resembles one.
         let is_plain_text =
             |value: &HeaderValue| value.to_str().is_ok_and(|text| !text.contains("=?"));
         !values.next().is_some_and(is_plain_text) || values.next().is_some()
@@ -167,11 +167,10 @@ fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     stored_header_names.filter(is_unparsable).cloned()
 }
 
-/// Returns whether the request has an invalid `Range` header.
 fn has_invalid_range(headers: &HeaderMap) -> bool {
     let mut ranges = headers.get_all(RANGE).iter();
     let (first_range, second_range) = (ranges.next(), ranges.next());
-    // s3s parses `bytes=-` as a suffix of zero bytes.
+    // Treat `bytes=-` as invalid, although s3s would parse it as a suffix of zero bytes.
     let is_valid =
         |text: &str| text.is_empty() || (text != "bytes=-" && Range::parse(text).is_ok());
     first_range.is_some_and(|first| second_range.is_some() || !first.to_str().is_ok_and(is_valid))

@@ -1,5 +1,5 @@
-//! Parses request XML and rewrites it for s3s: strips namespace prefixes and attributes, and
-//! preserves text.
+//! Parses request XML and rewrites it for the S3 library (s3s): strips namespace prefixes and
+//! attributes, and preserves text.
 //!
 //! The parser is lenient where the meaning is unambiguous. Object keys may contain characters that
 //! XML 1.0 excludes, so the parser accepts those characters, both raw and as character references.
@@ -18,7 +18,8 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use tenfour_ops::transient::TransientKind;
 
-/// Maximum size of the rewritten document, which can grow: each `&` in CDATA becomes five bytes.
+/// Maximum size of the rewritten document. Rewriting can enlarge a document: each `&` in CDATA
+/// becomes `&amp;`.
 const OUTPUT_BYTES_MAX: usize = 8 << 20;
 /// Pairs of a legacy root element name and the name that s3s expects. Older SDKs name the root
 /// after the API's type or parameter.

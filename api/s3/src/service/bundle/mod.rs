@@ -1,10 +1,10 @@
 //! Bundle requests (`POST /BUCKET?bundle`), which return many objects as one tar stream. The API is
 //! that of the Tigris object store.
 //!
-//! The keys are looked up a few hundred at a time, and each is authorized and audited as a GET. A
-//! task produces the archive only as fast as the client reads it. An error after the status line
-//! has been sent closes the connection, so that no client mistakes a truncated archive for a
-//! complete one.
+//! Keys are looked up in batches of a few hundred. Each key is authorized and audited as a GET. A
+//! background task writes the archive only as fast as the client reads it. If an error occurs after
+//! the HTTP status line was sent, the connection is closed, so that the client cannot mistake a
+//! truncated archive for a complete one.
 
 mod output;
 mod request;
@@ -52,16 +52,17 @@ use tokio::time::timeout;
 
 /// Number of keys that are looked up together.
 const KEYS_PER_LOOKUP: usize = 256;
-/// Maximum duration of a response, the same as Tigris's. It also limits how long a slow client can
-/// delay garbage collection of objects that were overwritten or deleted.
+/// Maximum duration of a response, the same as in Tigris. An open object cannot be
+/// garbage-collected, so this also limits how long a slow client can keep overwritten or deleted
+/// data on disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(15);
 /// Memory budget for all bundles in progress, excluding object data in the gateway's buffer pool.
 const MEMORY_BUDGET_BYTES: u64 = 1 << 30;
-/// The share of `MEMORY_BUDGET_BYTES` that one user may hold, so that one user's stalled bundles do
-/// not block other users.
+/// The share of `MEMORY_BUDGET_BYTES` that one account may hold, so that its stalled bundles do not
+/// block other accounts.
 const USER_BUDGET_BYTES: u64 = MEMORY_BUDGET_BYTES / 2;
-/// Memory charged per bundle for its output buffers and open objects. Each key is charged on top:
-/// `KEY_OVERHEAD_BYTES`, plus `KEY_COPIES` times its length.
+/// Memory charged per bundle for its output buffers and open objects. Each key costs an additional
+/// `KEY_OVERHEAD_BYTES + KEY_COPIES * key.len()` bytes.
 const BUNDLE_OVERHEAD_BYTES: usize = 2 << 20;
 const KEY_OVERHEAD_BYTES: usize = 1 << 10;
 /// Number of copies of each key that a bundle keeps in memory, in its access requests and audit
@@ -74,7 +75,8 @@ pub fn is_bundle_request(parts: &Parts, rules: &RequestRules) -> bool {
         && !host::addresses_object(parts, rules)
 }
 
-/// The s3s route that handles bundle requests, after their signature has been verified.
+/// Handles bundle requests as a custom route of the s3s crate, which has already verified the
+/// request's signature.
 pub struct BundleRoute {
     operations: Operations,
     key_usage: KeyUsageRecorder,
@@ -158,8 +160,8 @@ impl BundleRoute {
         let access = requester.access_request(bucket.clone(), expected_owner.as_deref());
         LookupAuthorizer(&access).resolve_bucket(&*backend).await?;
 
-        // s3s hides the cause of a read failure, so assume a signature mismatch. If the body failed
-        // for another reason, the HTTP handler replaces this error.
+        // s3s does not report why reading the body failed, so assume a signature mismatch. If the
+        // cause was different, the outer HTTP handler replaces this error with the real one.
         let body = request
             .input
             .store_all_limited(XML_BYTES_MAX as usize)
@@ -244,15 +246,17 @@ struct Bundle {
 }
 
 impl Bundle {
-    /// Opens up to `KEYS_PER_LOOKUP` objects, starting with the key at index `position`.
+    /// Opens up to `KEYS_PER_LOOKUP` objects, starting with the key at `position`.
     async fn open_batch(&self, position: usize) -> Vec<OpenResult> {
         let reads = &self.reads[position..self.reads.len().min(position + KEYS_PER_LOOKUP)];
         batch::open_many(&*self.backend, reads, self.customer_key.as_ref()).await
     }
 
-    /// Checks that every object can be opened. `errors` holds the results for the first keys; the
-    /// remaining objects are opened and closed again. Returns a 404 response that lists the missing
-    /// keys, if there are any. Any other error takes precedence and is returned as `Err`.
+    /// Checks that every object can be opened. `errors` has one entry for each key that was already
+    /// looked up. The remaining objects are opened and immediately closed.
+    ///
+    /// Returns `None` if all objects exist, and otherwise a 404 response that lists the missing
+    /// keys. Any other error takes precedence and is returned as `Err`.
     async fn check_all_keys(
         &self,
         mut errors: Vec<Option<Rejection>>,
@@ -325,8 +329,8 @@ impl Bundle {
         output.finish(&totals).await
     }
 
-    /// A slow client may receive an object minutes after it was opened, and may have lost the right to
-    /// read it by then.
+    /// Repeats the access check just before the object is sent. A slow client may get to an object
+    /// minutes after it was opened, and its permission may have been revoked since.
     fn authorize_again(&self, position: usize, object: OpenObject) -> OpenResult {
         if let Ok(read) = &self.reads[position] {
             read.authorize(&self.backend.config(), Some(&object.attributes))?;
@@ -334,8 +338,8 @@ impl Bundle {
         Ok(object)
     }
 
-    /// Records the key at `position` as a GET in the metrics, and adds any error to its audit
-    /// entry. Its bytes are counted under the bundle request instead.
+    /// Counts the read of one key as a GET in the metrics, and adds any error to the key's audit
+    /// entry. The bytes sent are counted under the bundle request, not under this GET.
     fn record(&self, position: usize, error: Option<&Rejection>, duration: Duration) {
         let read = self.reads[position].as_ref().ok();
         let context = read.and_then(|read| read.access_request.requester().request_context());

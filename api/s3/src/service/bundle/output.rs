@@ -123,8 +123,8 @@ impl BundleWriter {
     async fn send_chunk(&mut self, is_last: bool) -> io::Result<()> {
         let mut chunk = std::mem::take(&mut self.pending_chunk);
         if let Some(mut compressor) = self.compressor.take() {
-            // Compress on a blocking thread. A chunk takes milliseconds, which would delay other
-            // requests on this runtime thread.
+            // Compressing a chunk takes milliseconds. Use a blocking thread, so that other requests
+            // on this runtime thread are not delayed.
             let compress = move || (compressor.compress(&chunk, is_last), compressor);
             let (result, compressor) = tokio::task::spawn_blocking(compress).await?;
             (chunk, self.compressor) = (result?, Some(compressor));

@@ -1,4 +1,5 @@
-//! Parses the headers and the key list of a bundle request (`POST ?bundle`).
+//! Parses the headers and the key list of a bundle request (`POST ?bundle`), which fetches many
+//! objects as one tar archive.
 
 use crate::errors::{Rejection, not_implemented};
 use crate::query::Query;
@@ -86,10 +87,10 @@ impl BundleOptions {
     }
 }
 
-/// Rejects parameters that a bundle would ignore, such as `versionId`.
+/// Rejects query parameters that would otherwise be silently ignored, such as `versionId`.
 pub(super) fn check_query(query: Option<&str>) -> Result<(), Rejection> {
     let is_supported = |name: &str| {
-        // All but the first two belong to presigned URLs.
+        // Every name other than `bundle` and `x-id` is a parameter of presigned URLs.
         matches!(
             name,
             "bundle" | "x-id" | "AWSAccessKeyId" | "Expires" | "Signature"
@@ -104,7 +105,8 @@ pub(super) fn check_query(query: Option<&str>) -> Result<(), Rejection> {
     }
 }
 
-/// Parses `{"keys": [...]}` or `<Bundle><Object><Key>...`.
+/// Parses the key list, which is either JSON (`{"keys": [...]}`) or XML
+/// (`<Bundle><Object><Key>...`).
 pub fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
     let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
     let keys = if body.trim_ascii_start().starts_with(b"<") {

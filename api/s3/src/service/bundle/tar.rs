@@ -20,7 +20,7 @@ const OCTAL_FIELD_MAX: u64 = (1 << 33) - 1;
 const TYPE_REGULAR_FILE: u8 = b'0';
 const TYPE_PAX_HEADER: u8 = b'x';
 
-/// Maps the keys of one bundle to member names.
+/// Maps the object keys of one bundle (multi-object download) to tar member names.
 pub(super) struct MemberNames<'a> {
     /// The keys that are safe as paths, sorted.
     safe_keys: Vec<&'a str>,
@@ -34,8 +34,8 @@ impl<'a> MemberNames<'a> {
         Self { safe_keys }
     }
 
-    /// Returns the member name for `key`: the key itself, or its escaped form if it is unsafe as a
-    /// path or is a parent directory of another key.
+    /// Returns the member name for `key`, which is normally the key itself. The key is escaped if
+    /// it is unsafe as a path, or if another key needs it as a parent directory.
     pub(super) fn for_key<'key>(&self, key: &'key str) -> Cow<'key, str> {
         if is_safe_path(key) && !self.is_parent_of_another_key(key) {
             key.into()
@@ -64,8 +64,8 @@ fn is_safe_path(key: &str) -> bool {
 }
 
 /// Percent-encodes a key as a file name in `ESCAPED_DIRECTORY`. A name that is too long is split
-/// into nested directories. Their names end with `+`, so that they cannot collide with an escaped
-/// file name.
+/// into nested directories. The directory names end with `+`, which no escaped file name contains,
+/// so the two cannot collide.
 fn escape_key(key: &str) -> String {
     let mut name = ESCAPED_DIRECTORY.to_owned();
     let mut segment_start = name.len();
@@ -83,7 +83,8 @@ fn escape_key(key: &str) -> String {
     name
 }
 
-/// Returns the blocks that precede a member's data.
+/// Returns the blocks that precede a member's data: a pax header if one is needed, then the ustar
+/// header.
 pub(super) fn header(name: &str, size: u64, modified_ms: u64) -> Vec<u8> {
     let fits_name_field = name.len() <= NAME_FIELD_BYTES && name.is_ascii();
     let mut pax_records = String::new();
@@ -100,8 +101,8 @@ pub(super) fn header(name: &str, size: u64, modified_ms: u64) -> Vec<u8> {
         blocks.extend_from_slice(pax_records.as_bytes());
         blocks.extend_from_slice(padding(records_size));
     }
-    // If the name does not fit, readers without pax support get a placeholder, because a truncated
-    // name could end in `/..`.
+    // If the name does not fit, readers without pax support see a placeholder. Truncating the name
+    // would be unsafe, because the result could end in `/..`.
     let ustar_name = if fits_name_field {
         name
     } else {
@@ -133,7 +134,8 @@ fn pax_record(keyword: &str, value: &str) -> String {
 fn ustar_block(name: &str, size: u64, modified_s: u64, type_flag: u8) -> [u8; BLOCK_BYTES] {
     let mut block = [0; BLOCK_BYTES];
     let (size, modified_s) = (size.min(OCTAL_FIELD_MAX), modified_s.min(OCTAL_FIELD_MAX));
-    // The ustar fields mode, uid, gid, size and mtime, then spaces in place of the checksum.
+    // The ustar fields mode, uid, gid, size and mtime. The checksum field follows, and holds spaces
+    // while the checksum is computed.
     let numeric_fields =
         format!("0000644\x000000000\x000000000\0{size:011o}\0{modified_s:011o}\0        ");
     block[..name.len()].copy_from_slice(name.as_bytes());

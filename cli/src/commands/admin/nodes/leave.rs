@@ -10,8 +10,8 @@ use tenfour_report::node_actions::{self, NodeActionError, is_leaving, node_disks
 use tenfour_types::{DiskId, NodeId};
 use tokio::time::sleep;
 
-/// Removes a node that no longer holds any needed shards. If `should_wait` is set, first waits for
-/// a drain in progress to finish.
+/// Removes a node that no longer holds any shard that the cluster needs. If `should_wait` is set
+/// and the node is being drained, first waits for the drain to finish.
 pub(super) async fn remove(
     metadata: &Metadata,
     session: &Session,
@@ -50,8 +50,8 @@ pub(super) async fn remove(
     Ok(())
 }
 
-/// Fails if any of the node's disks holds a misplaced shard, meaning a shard that belongs on
-/// another disk. If `should_wait` is set, instead waits until no such shard is left.
+/// Fails if any of the node's disks holds a misplaced shard (one that belongs on another disk). If
+/// `should_wait` is set, waits until no such shard is left instead of failing.
 async fn wait_for_no_misplaced_shards(
     session: &Session,
     metadata: &Metadata,

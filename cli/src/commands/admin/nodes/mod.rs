@@ -1,9 +1,11 @@
 //! `tenfour admin node`: grows and shrinks a cluster.
 //!
 //! Each command submits one action ([`crate::report::node_actions`]) and prints its consequences.
-//! The cluster then does the work in the background, and `tenfour status` shows the progress. This
-//! module also implements `--wait`, and starts and stops node processes if `tenfour up` manages the
-//! cluster.
+//! The cluster then moves shards in the background, and `tenfour status` shows the progress. Data
+//! moves in units of slots: a slot is one shard position of a placement group.
+//!
+//! This module also implements `--wait`. If `tenfour up` manages the cluster, it also starts and
+//! stops node processes.
 
 mod leave;
 
@@ -31,9 +33,9 @@ pub enum NodeCommand {
     /// Admit new nodes to the cluster, and rebalance onto them, moving as few shards as possible.
     /// In a cluster run by `tenfour up`, this command starts the nodes first.
     Add {
-        /// Ids of registered nodes that are waiting to be admitted, or whose drain should be
-        /// cancelled [default: all waiting nodes; if there are none and `tenfour up` runs the
-        /// cluster, a newly started node].
+        /// Ids of the nodes to admit. Naming a draining node cancels its drain. By default, all
+        /// registered nodes that are waiting are admitted. If none is waiting and `tenfour up` runs
+        /// the cluster, a new node is started.
         #[arg(value_parser = parse_node_id)]
         nodes: Vec<u32>,
         /// Number of node processes to start in a cluster run by `tenfour up` [default: 1].
@@ -61,7 +63,7 @@ pub enum NodeCommand {
         wait: bool,
     },
     /// Replace a node with a new one. Shards move directly to the new node, so each is copied only
-    /// once, unlike with `drain` and `add`.
+    /// once. A `drain` followed by an `add` copies more.
     Replace {
         /// Id of the node to replace.
         #[arg(value_parser = parse_node_id)]
@@ -89,8 +91,8 @@ pub enum NodeCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Return a node to service after it was marked out (given up after a long outage). Its disks
-    /// must be intact. Start the node after running this command.
+    /// Return a node to service after a long outage caused it to be marked out. Its disks must be
+    /// intact. Start the node after running this command.
     Return {
         /// Node id.
         #[arg(value_parser = parse_node_id)]

@@ -1,6 +1,6 @@
 //! Lists the metadata backups and selects the one to restore. The newest restorable backup is
-//! selected by default. If the disks hold backups from two bootstraps of the cluster, the operator
-//! may have to choose.
+//! selected by default. If the cluster was bootstrapped twice and the disks hold backups from both
+//! times, the operator may have to choose.
 
 use crate::commands::session::Session;
 use anyhow::{Result, anyhow, bail};
@@ -42,7 +42,6 @@ fn complete_backups(backups: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
         .filter_map(|entry| entry.backup.as_ref().ok())
 }
 
-/// Prints the backups as a table.
 pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
     let chains = SmallestChains::new(complete_backups(backups));
     let format_row = |entry: &FoundBackup| match &entry.backup {
@@ -89,10 +88,11 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
 }
 
 /// Selects the newest restorable backup that matches the filter, and returns its chain: the backup
-/// and those that it depends on. Reports through `notify` why any newer backups cannot be used.
+/// and those that it depends on. Calls `notify` with the reason for each newer backup that cannot
+/// be used.
 ///
-/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart
-/// at 1. Numbers and timestamps may then disagree on which backup is the newest; in that case the
+/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart at
+/// 1. Numbers and timestamps may then disagree on which backup is the newest. In that case this
 /// function fails, and the operator must choose.
 pub(super) fn choose_backup(
     backups: &[FoundBackup],
@@ -116,9 +116,9 @@ pub(super) fn choose_backup(
         .iter()
         .max_by_key(|backup| backup.catalogue.number);
     // Numbers do not order backups by time: a full backup can have a higher number than an
-    // incremental backup that was taken later. Within one `series` (backups that may build on each
-    // other; 0 means none), the newest is therefore the one with the highest applied Raft log
-    // indexes.
+    // incremental backup that was taken later. Within one series, compare the applied Raft log
+    // indexes instead. A series is a set of backups that may build on each other; `series` is 0 for
+    // a backup that belongs to none.
     let recency_key = |backup: &Backup| {
         let applied_indexes = backup
             .catalogue
@@ -278,8 +278,8 @@ mod tests {
         );
     }
 
-    /// Builds a backup of one metadata group at `applied_index`. If `parent` (its number and
-    /// applied index) is given, the backup is incremental.
+    /// Builds a backup of one metadata group at `applied_index`. The backup is incremental if its
+    /// parent's number and applied index are given.
     fn found_backup(number: u64, applied_index: u64, parent: Option<(u64, u64)>) -> FoundBackup {
         let snapshot = GroupSnapshot {
             group: MetaGroupId(1),

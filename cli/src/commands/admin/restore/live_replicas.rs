@@ -17,8 +17,10 @@ pub(super) enum RestoreSourceKind {
 }
 
 /// Returns the replicas that respond. Fails if the replica at `own_address` is running, or if the
-/// other replicas make this restore unnecessary. `cluster_config` supplies the last known
-/// addresses, since replicas may have moved since the configuration file was written.
+/// other replicas make this restore unnecessary.
+///
+/// Probes both `peers` and the last known addresses in `cluster_config`, because replicas may have
+/// moved since the configuration file was written.
 pub(super) async fn responding_replicas(
     cluster_config: &ClusterSection,
     peers: &BTreeMap<u64, HostPort>,

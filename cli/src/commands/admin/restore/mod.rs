@@ -1,5 +1,5 @@
 //! `tenfour admin restore-metadata`: restores lost metadata from a backup on the nodes' disks, or
-//! from the last surviving replica.
+//! from the last surviving replica (the survivor).
 //!
 //! This module reads backups and shards with `tenfour_node::offline_recovery`, builds replicas from
 //! them with `tenfour_metadata::restore`, and reports the result. A single-machine cluster must be
@@ -56,9 +56,9 @@ pub struct RestoreArguments {
         requires = "config"
     )]
     nodes: Vec<String>,
-    /// With --config: read these disk directories instead of contacting running nodes. They must be
-    /// accessible from this machine. Disks may be left out, as long as no stripe is missing more
-    /// than 4 shards.
+    /// With --config: read these disk directories instead of contacting running nodes. The
+    /// directories must be accessible from this machine. Disks may be left out, as long as no
+    /// stripe is missing more than 4 shards.
     #[arg(
         id = "targets",
         long = "targets",
@@ -68,8 +68,8 @@ pub struct RestoreArguments {
         conflicts_with = "nodes"
     )]
     disk_dirs: Vec<PathBuf>,
-    /// With --config: create the data directories of all replicas in this directory. Copy each to
-    /// its replica's machine afterwards.
+    /// With --config: create the data directories of all replicas in DIR. Afterwards, copy each one
+    /// to its replica's machine.
     #[arg(id = "into", long = "into", value_name = "DIR", requires = "config")]
     output_dir: Option<PathBuf>,
     /// Number of the backup to restore [default: the newest restorable one].
@@ -111,7 +111,6 @@ enum DiskSource {
 struct RestoreJob {
     session: Session,
     cluster_config: ClusterSection,
-    /// Replicas that this command builds.
     replicas: BTreeMap<u64, ReplicaLocation>,
     /// Replicas that this command does not build. They start empty and join the restored Raft
     /// groups later.
@@ -127,7 +126,6 @@ struct RestoreJob {
     local_cluster_lock: Option<StoppedCluster>,
 }
 
-/// Runs `tenfour admin restore-metadata`.
 pub async fn run(session: &Session, arguments: RestoreArguments) -> Result<()> {
     let job = match session.local_cluster_dir() {
         Some(dir) => plan::for_local_cluster(session, &arguments, dir)?,
@@ -143,10 +141,10 @@ pub async fn run(session: &Session, arguments: RestoreArguments) -> Result<()> {
 }
 
 impl RestoreJob {
-    /// Performs the restore. Blocks, so it must not be called from an async task.
+    /// Performs the restore. Must not be called from an async task.
     fn run(&self, arguments: &RestoreArguments) -> Result<()> {
-        // With `--from-replica`, resume an interrupted restore only if it also used a replica. A
-        // backup is older than the replica's state.
+        // With `--from-replica`, resume an interrupted restore only if that restore also started
+        // from a replica. One that started from a backup would hold older state.
         let may_resume = |interrupted_restore: &StagedRestore| {
             arguments.from_replica.is_none() || interrupted_restore.is_from_replica()
         };
@@ -296,10 +294,10 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Returns the replicas that must rejoin after the restore. The list comes from the survivor's
-    /// Raft membership, since the configuration file may be out of date. Fails if the running
-    /// replicas and the survivor together form a majority, or if a running replica is ahead of the
-    /// survivor.
+    /// Returns the replicas that must rejoin after the restore. The list comes from the Raft
+    /// membership stored on the surviving replica, since the configuration file may be out of date.
+    /// Fails if the running replicas and the survivor together form a majority, or if a running
+    /// replica is ahead of the survivor.
     fn replicas_to_rejoin(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
         if self.local_cluster_lock.is_some() {
             return Ok(BTreeMap::new());
@@ -402,8 +400,8 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Fails unless `dir` holds only the uninitialized store that a replica creates when it starts
-    /// on a host without metadata.
+    /// Fails unless `dir` holds only an uninitialized store. A replica creates such a store when it
+    /// starts on a host that has no metadata.
     fn check_no_metadata_in(&self, dir: &Path) -> Result<()> {
         if self.local_cluster_lock.is_none() && is_uninitialised(dir)? {
             Ok(())

@@ -98,8 +98,8 @@ pub(super) async fn for_multi_host_cluster(
         .cloned()
         .unwrap_or_else(|| meta_config.listen.clone());
     let (disk_source, topology) = find_disks(arguments, config_path, &meta_config.cluster).await?;
-    // The check for running replicas below uses the current addresses. Add those from the
-    // configuration file, so that it probes them too.
+    // Make the check for running replicas (below) also probe the addresses in the configuration
+    // file. It would otherwise probe only the current ones.
     meta_config
         .cluster
         .metadata
@@ -111,8 +111,9 @@ pub(super) async fn for_multi_host_cluster(
             config_path.display()
         );
     }
-    // The topology stored on the nodes lists no replicas until the Raft membership first changes.
-    // Until then, the addresses in the configuration file are correct.
+    // The nodes store a topology (the addresses of nodes and replicas). It lists no replicas until
+    // the Raft membership first changes. Until then, the addresses in the configuration file are
+    // correct.
     let replica_addresses = topology
         .map(newest_replica_per_address)
         .filter(|replicas| !replicas.is_empty())
@@ -273,9 +274,9 @@ fn check_running_as_owner(path: &Path) -> Result<()> {
         return Ok(());
     };
     let (owner_uid, current_uid) = (file_metadata.uid(), geteuid().as_raw());
-    // If `path` does not exist yet, accept any non-root user: a user with permission to create it
-    // is probably the service's user. That does not hold for root, who can write anywhere, so
-    // accept root only if it owns the nearest existing ancestor.
+    // If `path` does not exist yet, accept any non-root user: a user who may create it is probably
+    // the metadata service's user. Root can write anywhere, so accept root only if it owns the
+    // nearest existing ancestor.
     if owner_uid != current_uid && (existing_ancestor == path || current_uid == 0) {
         bail!(
             "{} is owned by user {owner_uid}; run the restore as that user, not as user {current_uid}, \

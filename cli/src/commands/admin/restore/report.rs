@@ -103,7 +103,7 @@ pub(super) fn print_comparison(
     }
 }
 
-/// Prints whether the encryption keys were restored, and whether `master_keys` can unwrap them.
+/// Prints whether the encryption keys were restored, and whether `master_keys` can decrypt them.
 pub(super) fn print_key_status(
     session: &Session,
     comparison: &ComparisonTotals,

@@ -1,7 +1,7 @@
-//! Maps MinIO's policy actions to those that govern the same requests in tenfour.
+//! Maps MinIO's policy actions to the actions that govern the same requests in tenfour.
 //!
-//! tenfour follows AWS in which action each request requires. MinIO uses the same action names, but
-//! applies some of them to additional requests: its `s3:GetObject`, for example, also covers old
+//! In tenfour, each request requires the same action as in AWS. MinIO uses the same action names,
+//! but applies some of them to additional requests. For example, its `s3:GetObject` also covers old
 //! versions.
 
 use std::collections::BTreeSet;
@@ -109,7 +109,8 @@ const INEFFECTIVE_ACTIONS: &[&str] = &[
     "s3:PutObjectVersionTagging",
 ];
 
-/// Pairs of a MinIO action and an additional tenfour action that it allows or denies.
+/// Pairs of `(action, implied action)`. A MinIO statement that allows or denies the first action
+/// must also allow or deny the second in tenfour.
 const IMPLIED_ACTIONS: &[(&str, &str)] = &[
     ("s3:DeleteObject", "s3:DeleteObjectVersion"),
     ("s3:DeleteObjectTagging", "s3:DeleteObjectVersionTagging"),
@@ -120,7 +121,8 @@ const IMPLIED_ACTIONS: &[(&str, &str)] = &[
     ("s3:PutObjectTagging", "s3:PutObjectVersionTagging"),
 ];
 
-/// Pairs of a MinIO action and a tenfour action that could bypass a `Deny` of the MinIO action.
+/// Pairs of `(action, bypassing action)`. In tenfour, the second action could bypass a `Deny` of
+/// the first, so it must be denied too.
 const ADDITIONAL_DENIED_ACTIONS: &[(&str, &str)] = &[
     ("s3:DeleteBucketCors", "s3:PutBucketCors"),
     ("s3:GetBucketPolicy", "s3:GetObjectAcl"),

@@ -1,4 +1,4 @@
-//! Reads the archive that `mc admin cluster iam export` writes.
+//! Reads a MinIO IAM export: the archive that `mc admin cluster iam export` writes.
 
 use anyhow::{Context, Result, bail, ensure};
 use flate2::bufread::DeflateDecoder;
@@ -17,21 +17,21 @@ use tenfour_report::units::ByteSize;
 const EXPORT_BYTES_MAX: u64 = 256 << 20;
 const ASSETS_DIR: &str = "iam-assets";
 
-/// The contents of JSON files, by file name.
 type Files = BTreeMap<String, Vec<u8>>;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Export {
     pub policies: BTreeMap<String, Value>,
-    /// By access key, which in MinIO is also the user's name.
+    /// Users by access key. In MinIO, the access key is also the user's name.
     pub users: BTreeMap<String, User>,
     pub groups: BTreeMap<String, Group>,
-    /// By access key.
+    /// Service accounts by access key. A service account is an additional credential that inherits
+    /// the rights of a parent user.
     pub service_accounts: BTreeMap<String, ServiceAccount>,
     pub user_mappings: BTreeMap<String, PolicyMapping>,
     pub group_mappings: BTreeMap<String, PolicyMapping>,
-    /// The policies of LDAP and OpenID users and groups.
+    /// The policies that are attached to LDAP and OpenID users and groups.
     pub external_mappings: BTreeMap<String, PolicyMapping>,
     pub unknown_files: Vec<String>,
 }
@@ -57,7 +57,7 @@ pub(super) struct ServiceAccount {
     #[serde(default)]
     pub secret_key: String,
     pub status: Status,
-    /// Groups that apply in addition to the parent's.
+    /// Groups whose policies apply to the account, in addition to the parent user's groups.
     pub groups: Option<BTreeSet<String>>,
     pub claims: Option<BTreeMap<String, Value>>,
     /// A policy that restricts the rights that the account inherits from its parent.
@@ -135,8 +135,8 @@ impl Export {
         Self::parse(files)
     }
 
-    /// Fails if a required file is missing. Each of them can restrict users, who would gain rights
-    /// if the import went on without it.
+    /// Fails if a required file is missing. Any required file may restrict users, so an import
+    /// without it could give them more rights.
     fn parse(mut files: Files) -> Result<Self> {
         let mut export = Self {
             users: take_file(&mut files, "users.json")?,

@@ -21,7 +21,8 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
-/// A new batch is started once the current batch's documents reach this size.
+/// The import commits its changes in batches. A batch is closed once its documents and access keys
+/// reach this size.
 const BATCH_BYTES: usize = 128 << 10;
 /// Maximum number of attempts when the import conflicts with concurrent changes to users or
 /// policies.
@@ -77,8 +78,8 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
     bail!("the import is incomplete because of too many concurrent changes to users, groups or policies: run the import again")
 }
 
-/// Merges consecutive steps into batches. If several steps of a batch write the same document, only
-/// the last write is kept.
+/// Merges consecutive steps of the import plan into batches. If several steps of a batch write the
+/// same IAM document, only the last write is kept.
 fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     let mut batches = Vec::new();
     let mut steps = steps.into_iter().peekable();
@@ -108,9 +109,9 @@ fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     batches
 }
 
-/// Commits the steps in batches. `revision` is the revision of the cluster's identities from which
-/// they were planned. Returns false if a concurrent change interrupts the import; batches that were
-/// already committed remain.
+/// Commits the steps in batches. `revision` is the revision of the cluster's IAM state on which the
+/// steps were planned. Returns false if a concurrent change interrupts the import; batches that
+/// were already committed remain.
 async fn try_commit_steps(
     session: &Session,
     metadata: &Metadata,

@@ -1,13 +1,14 @@
-//! Determines which IAM entities and access keys correspond to a MinIO export, and which of them
-//! this cluster does not have yet.
+//! Plans the import of a MinIO export: determines the IAM entities and access keys that correspond
+//! to it, and which of them this cluster does not have yet.
 //!
 //! MinIO's users become IAM users, which own no buckets and have only the rights that their
 //! policies allow. Existing entities are never changed, except that a user can gain access keys. If
-//! an entity is skipped, so is everything that depends on it: the skipped entity may hold a `Deny`,
-//! without which its dependents would gain rights.
+//! an entity is skipped, so is everything that depends on it. The skipped entity may hold a `Deny`,
+//! and without that `Deny` its dependents would gain rights.
 //!
-//! The IAM documents are built directly, not through the IAM API, because MinIO users may exceed
-//! that API's quotas on keys, groups and policies.
+//! Each entity is stored as a JSON document. This module builds the documents directly instead of
+//! using the IAM API, because MinIO users may exceed that API's quotas on keys, groups and
+//! policies.
 
 use super::export::{Export, PolicyMapping, ServiceAccount, Status};
 use super::policy::{self, Translation};
@@ -71,13 +72,15 @@ pub(super) struct Item {
 #[derive(Default)]
 pub(super) struct Plan {
     pub items: Vec<Item>,
-    /// The changes to commit, in order. Each step depends only on earlier ones. Each must be
-    /// committed atomically, because an access key that no IAM user's document lists is treated as
-    /// a user of its own, who may own buckets.
+    /// The changes to commit, in order. Each step depends only on earlier ones.
+    ///
+    /// A step must be committed atomically, so that an access key never exists without the IAM user
+    /// document that lists it. An unlisted key would count as a separate user, who may own buckets.
     pub steps: Vec<IdentityChange>,
 }
 
-/// `root_user` is the name of MinIO's root user, which an export does not identify.
+/// Plans the import of `export`. `root_user` is the name of MinIO's root user, which an export does
+/// not identify.
 pub(super) fn plan(export: &Export, root_user: Option<&str>, config: &Config, now_s: u64) -> Plan {
     let mut planner = Planner {
         export,
@@ -103,12 +106,12 @@ struct Planner<'a> {
     directory: Arc<Directory>,
     now_s: u64,
     plan: Plan,
-    /// The changes for the current item.
+    /// The changes for the export entry that is being planned.
     current_step: IdentityChange,
-    /// Document keys that earlier items have reserved.
+    /// Keys of the IAM documents that earlier entries have reserved.
     reserved_document_keys: BTreeSet<String>,
     /// ARNs of the imported policies, by MinIO policy name and `UserNameSource`. A policy that
-    /// refers to the user name may be imported once for each source.
+    /// refers to the user name may be imported once per `UserNameSource`.
     policy_arns: BTreeMap<(&'a str, UserNameSource), String>,
     /// Lowercase IAM names of the groups that were not skipped, by MinIO name.
     iam_group_names: BTreeMap<&'a str, String>,
@@ -210,9 +213,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Runs `add`, which plans the changes for one entry of the export, and appends those changes
-    /// and their outcome to the plan. If `add` fails, its changes are discarded and the entry is
-    /// reported as skipped.
+    /// Runs `add` for one entry of the export, and appends the resulting changes and their outcome
+    /// to the plan. If `add` fails, its changes are discarded and the entry is reported as skipped.
     fn plan_entry<T>(
         &mut self,
         kind: EntryKind,
@@ -396,7 +398,7 @@ impl<'a> Planner<'a> {
         self.ensure_access_key(&mut user, access_key, &account.secret_key, is_enabled)
     }
 
-    /// Returns an IAM user without keys that has the policies and groups of a MinIO user.
+    /// Returns an IAM user that has the policies and groups of a MinIO user, but no access keys.
     fn user_with_rights_of(
         &mut self,
         iam_name: &str,
@@ -450,8 +452,10 @@ impl<'a> Planner<'a> {
     }
 
     /// If the policy `name` refers to the requester's user name, adds a copy of the policy that
-    /// reads the user name from the [`USER_NAME_TAG`] tag. The copy is planned as a separate entry,
-    /// which takes over `self.current_step`, so call this before the current entry makes any changes.
+    /// reads the user name from the [`USER_NAME_TAG`] tag.
+    ///
+    /// Call this before the current entry makes any changes. The copy is planned as a separate
+    /// entry, which takes everything in `self.current_step` as its own.
     fn add_principal_tag_policy(&mut self, name: &'a str) {
         let Some(policy) = self.export.policies.get(name) else {
             return;
@@ -482,8 +486,8 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the existing IAM user of the same name, or `user` if there is none. Fails if the
-    /// existing user has different rights or lacks `access_key`. In the latter case, it is either
-    /// an unrelated user, or its key was revoked after an earlier import.
+    /// existing user has different rights or lacks `access_key`. A user that lacks the key is
+    /// either unrelated, or had the key revoked after an earlier import.
     fn matching_existing_user_or(&self, user: User, access_key: &str) -> Result<User> {
         let Ok(existing) = self.directory.user(user.name()).cloned() else {
             self.check_absent(&user)?;
@@ -572,8 +576,8 @@ impl<'a> Planner<'a> {
         Ok(policy.arn())
     }
 
-    /// Fails if a document with this name exists. Unlike a directory lookup, this also finds a
-    /// document that cannot be parsed, and a policy with a different IAM path.
+    /// Fails if a document with the same kind and name exists. Unlike a lookup in `self.directory`,
+    /// this also finds a document that cannot be parsed, and a policy with a different IAM path.
     fn check_absent<D: Document>(&self, document: &D) -> Result<()> {
         let key = document_key::<D>(document.name());
         match self.config.identities.documents.contains_key(&key) {
@@ -614,10 +618,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Reserves and returns an IAM name for a MinIO name. Generates a different name if `name` is
-    /// invalid in IAM, has a suffix that is used for generated policies (`+boundary` or
-    /// `+minio-user`), or is already taken. Names can collide because IAM ignores case and MinIO
-    /// does not.
+    /// Reserves and returns an IAM name for a MinIO name. Generates a different name if `name`:
+    /// - is invalid in IAM;
+    /// - has a suffix that generated policies use (`+boundary` or `+minio-user`); or
+    /// - is already reserved, which can happen because IAM ignores case and MinIO does not.
     fn reserve_iam_name<D: Document>(&mut self, name: &str, notes: &mut Vec<String>) -> String {
         let lowercase_name = name.to_ascii_lowercase();
         let has_reserved_suffix = lowercase_name

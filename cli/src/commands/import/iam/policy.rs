@@ -60,8 +60,8 @@ impl<T> OneOrMany<T> {
     }
 }
 
-/// A statement element such as `Action` or `NotAction`. The patterns are sorted, because MinIO
-/// exports lists in random order, and a repeated import must produce the same policy text.
+/// A statement element such as `Action` or `NotAction`. The patterns are sorted, so that a repeated
+/// import produces the same policy text even though MinIO exports lists in random order.
 struct StatementElement {
     patterns: BTreeSet<String>,
     is_negated: bool,
@@ -137,7 +137,7 @@ pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<Translati
         notes.extend(translator.notes.into_iter().map(label_note));
     }
     if statements.is_empty() {
-        // A policy needs a statement. This one matches no request.
+        // A policy must have at least one statement, so add one that matches no request.
         statements.push(json!({ "Effect": "Deny", "NotAction": "*", "Resource": "*" }));
     }
     let text = policy_document(&statements);
@@ -213,9 +213,9 @@ impl StatementTranslator<'_> {
             .patterns
             .iter()
             .all(|arn| combines_exactly_with_bucket_pattern(arn));
-        // Unless it is exact, `combined_resources` matches more than the original. That is safe
-        // where matching more reduces access: in a `Deny` with `Resource`, or an `Allow` with
-        // `NotResource`.
+        // If the patterns cannot be combined exactly, `combined_resources` matches more than the
+        // MinIO statement does. That is safe where matching more reduces access: in a `Deny` with
+        // `Resource`, or an `Allow` with `NotResource`.
         let is_widening_safe = (self.effect == Effect::Deny) != object_resources.is_negated;
         if can_combine_exactly || is_widening_safe {
             add_statement(&actions, &combined_resources, &conditions);
@@ -241,9 +241,9 @@ impl StatementTranslator<'_> {
                 &conditions,
             );
         }
-        // In MinIO, `s3:PutObject` also allows setting tags during the upload. Allow
-        // `s3:PutObjectTagging` only for requests with the condition key
-        // `s3:ObjectCreationOperation`, which only uploads have.
+        // In MinIO, `s3:PutObject` also allows setting tags during the upload. To match that, allow
+        // `s3:PutObjectTagging`, but only for uploads. Only uploads have the condition key
+        // `s3:ObjectCreationOperation`.
         let has_action = |action: &str| actions.patterns.contains(action);
         if self.effect == Effect::Allow
             && has_action("s3:PutObject")
@@ -474,8 +474,8 @@ fn split_bucket(arn: &str) -> (&str, Option<&str>) {
 }
 
 /// Returns a pattern for the buckets that `arn` matches in MinIO, or `None` if it matches no
-/// bucket. MinIO matches a bucket as `NAME/`, so `photos/*` includes the bucket `photos`, and
-/// `*-logs` matches no bucket.
+/// bucket. For a request on a bucket, MinIO matches the pattern against the text `NAME/`. So
+/// `photos/*` matches the bucket `photos`, and `*-logs` matches no bucket.
 fn bucket_pattern(arn: &str) -> Option<&str> {
     match split_bucket(arn) {
         (bucket, Some(key)) => key.bytes().all(|byte| byte == b'*').then_some(bucket),

@@ -8,7 +8,7 @@ use tenfour_access::{ApplicablePolicies, Context, Request, decide};
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_ops::requester::iam_directory;
 
-/// 2027-01-15
+/// 2027-01-15, in seconds since the Unix epoch.
 const NOW_S: u64 = 1_800_000_000;
 
 fn policy_allowing(action: &str) -> Value {
@@ -225,7 +225,7 @@ fn large_export_is_committed_in_bounded_batches() {
         merge_into_batches(plan::plan(&parsed_export, None, &Config::default(), NOW_S).steps);
     assert!((2..10).contains(&batches.len()), "{}", batches.len());
 
-    // An import that was interrupted after its first batch is completed by the next one.
+    // If an import is interrupted after its first batch, the next import completes it.
     let mut config = Config::default();
     apply(batches[0].clone(), &mut config);
     let items = import(&export, &mut config);

@@ -1,4 +1,5 @@
-//! Tests that need the mock RDMA NIC. The tests in the parent module run them in a child process.
+//! Tests of transfers to RDMA dynamically connected (DC) targets. They need the mock RDMA NIC, so
+//! the parent module runs them in a child process that has the mock preloaded.
 
 use super::super::{
     DC_TOKEN, TOKEN_HEADER, create_photos_bucket, create_upload, rdma_put_request, read_over_http,
@@ -21,8 +22,8 @@ use tenfour_api_rdma::token::TokenConfig;
 use tenfour_rdma::Tunables;
 use tenfour_s3::HttpConfig;
 
-/// The access key that cuObject's dynamically connected (DC) targets use by default. It is an RDMA
-/// key, unrelated to S3 access keys.
+/// cuObject's default DC key: the RDMA key that a DC initiator must present to a DC target. It is
+/// unrelated to S3 access keys.
 const DEFAULT_DC_KEY: &str = "0xffeeddcc";
 const GATEWAY_POOL_BYTES: usize = 32 << 20;
 
@@ -66,7 +67,8 @@ async fn wait_until_idle(server: &ModelServer) {
     );
 }
 
-/// A client process with registered memory, and the RDMA descriptor (token) for that memory.
+/// A client process with registered memory. `token` is the RDMA descriptor that lets the gateway
+/// access that memory.
 struct Client {
     process: Child,
     stdout: BufReader<ChildStdout>,
@@ -102,9 +104,9 @@ impl Client {
         Self::start(bytes, DEFAULT_DC_KEY)
     }
 
-    /// Sends a command to the client process (see `client.c`). Returns the number of DC initiators
-    /// created and the number of initiator resets so far, across all processes that use the mock
-    /// NIC.
+    /// Sends a command to the client process (see `client.c`). Returns how many DC initiators have
+    /// been created, and how many times one has been reset. Both counts cover all processes that
+    /// use the mock NIC.
     fn send_command(&mut self, command: &str) -> (u32, u32) {
         writeln!(self.process.stdin.as_ref().unwrap(), "{command}").unwrap();
         let mut line = String::new();
@@ -156,8 +158,8 @@ fn assert_served_over_rdma(
     assert!(response.body.as_ref().unwrap().is_empty());
 }
 
-/// Asserts that the gateway declines `token` and reports `reason`: a PUT fails with 501 and
-/// suggests HTTP, and a GET is served over HTTP.
+/// Asserts that the gateway declines to use RDMA for `token`, and reports `reason`. A PUT must fail
+/// with 501 and suggest HTTP. A GET must be served over HTTP.
 async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
     let put_response = rdma_put_request("/photos/new", token)
         .send(server.address)
@@ -235,8 +237,8 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
     wait_until_idle(server).await;
 }
 
-/// Tests of direct reads, in which the storage nodes of a real cluster write to the client's DC
-/// target.
+/// Tests of direct reads, in which the storage nodes of a real cluster write straight to the
+/// client's memory, through its DC target.
 mod direct {
     use super::*;
     use crate::support::front::bind_http;
@@ -371,8 +373,8 @@ mod ethernet {
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
         let client = Client::with_memory(b"hello world");
-        // Test a range GET, a part upload, and the older descriptor format, which appends an
-        // address and a length to select part of the registered memory.
+        // Test a range GET, a part upload, and the older descriptor format. That format appends an
+        // address and a length, which select part of the registered memory.
         assert_served_over_rdma(
             &send_ok(rdma_put_request("/photos/k", &client.token), &server).await,
             "200",
@@ -771,9 +773,9 @@ mod cuobject {
             line.trim().to_owned()
         }
 
-        /// Makes cuObject transfer the client's whole buffer (`command` is "put" or "get"), and
-        /// sends an HTTP request for each chunk that cuObject requests. Returns the client
-        /// program's result line: `= ` followed by cuObject's return value.
+        /// Makes cuObject transfer the client's whole buffer. `command` is "put" or "get". cuObject
+        /// splits the buffer into chunks, and this function sends one HTTP request for each chunk.
+        /// Returns the client program's result line: `= ` followed by cuObject's return value.
         async fn transfer(&mut self, server: &ModelServer, command: &str) -> String {
             let mut line = self.send_command(command);
             while !line.starts_with('=') {

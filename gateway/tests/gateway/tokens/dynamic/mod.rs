@@ -34,7 +34,8 @@ fn compile_c(output_path: &Path, arguments: &[&str]) {
     );
 }
 
-/// Runs the tests in the submodule `module` of [`card`], with a mock NIC of the given `nic_kind`.
+/// Runs the tests in the submodule `module` of [`card`] in a child process, with a mock NIC of the
+/// given `nic_kind`.
 fn run_with_mock_nic(nic_kind: &str, module: &str) {
     let dir = TempDir::new().unwrap();
     let temp_path = |name: &str| -> PathBuf { dir.path().join(name) };

@@ -32,14 +32,14 @@ pub struct Config {
     /// Cache of values computed from this version of the config.
     #[serde(skip)]
     pub version_cache: Memo,
-    /// The latest results of [`Config::derive`]. Unlike `memo`, this cache is shared with later
-    /// versions of the config, so that they can update those results incrementally.
+    /// The latest results of [`Config::derive`]. Unlike `version_cache`, this cache is shared with
+    /// later versions of the config, so that they can update those results incrementally.
     #[serde(skip)]
     pub latest_derived_cache: Arc<Memo>,
 }
 
-/// Identifies an entry of the [`Config`]. These keys are stored in the change log, and config pages
-/// are returned in key order.
+/// Identifies an entry of the [`Config`]. Group 0 logs the keys that each config version changes.
+/// The full config is fetched in pages, which are sorted by key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum ConfigKey {
     /// The assignment of key slots to metadata groups.
@@ -53,7 +53,7 @@ pub enum ConfigKey {
     Document(String),
 }
 
-/// The current value of a [`ConfigKey`]; `None` if it was removed.
+/// A [`ConfigKey`] and its current value. The value is `None` if the entry was removed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ConfigEntry {
     /// The assignment of key slots to metadata groups.
@@ -61,7 +61,7 @@ pub enum ConfigEntry {
     Bucket(BucketName, Option<Bucket>),
     /// The settings of a bucket.
     Settings(BucketId, Option<Arc<BucketSettings>>),
-    /// An access key.
+    /// An access key and its user.
     User(String, Option<User>),
     /// An IAM document, such as a user, role or policy.
     Document(String, Option<String>),

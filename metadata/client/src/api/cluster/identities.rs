@@ -24,8 +24,7 @@ pub struct IdentityChange {
     pub expected_revision: u64,
     /// The documents to write, as (name, text). A text of `None` removes the document.
     pub documents: Vec<(String, Option<String>)>,
-    /// Access keys to create or update.
+    /// Users (one per access key) to create or update.
     pub put_users: Vec<User>,
-    /// Access keys to remove.
     pub removed_users: Vec<String>,
 }

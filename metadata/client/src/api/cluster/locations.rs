@@ -8,7 +8,7 @@ use tenfour_types::MetaGroupId;
 /// The replicas that host one metadata group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Location {
-    /// The group's voters.
+    /// Replica ids of the group's voters.
     pub replicas: BTreeSet<u64>,
     /// Index of the membership entry in the group's Raft log that these voters were taken from.
     pub membership_index: u64,

@@ -27,7 +27,6 @@ pub enum ClusterRejection {
     DeletionAttemptSuperseded,
     #[error("the bucket is not empty")]
     BucketNotEmpty,
-    /// The user's bucket limit, or the cluster's limit on buckets and users, has been reached.
     #[error(
         "the user's bucket limit, or the cluster's limit on buckets and users, has been reached"
     )]
@@ -38,7 +37,6 @@ pub enum ClusterRejection {
     NoSuchNode,
     #[error("no such lease")]
     NoSuchLease,
-    /// The disk is unknown, or belongs to another node.
     #[error("disk {0} is unknown, or belongs to another node")]
     UnknownOrForeignDisk(DiskId),
     #[error("placement groups already exist")]
@@ -50,7 +48,6 @@ pub enum ClusterRejection {
          or it needs a bootstrap that has not happened yet"
     )]
     WrongBootstrapState,
-    /// The number of placement groups or metadata groups is zero or too large.
     #[error("the requested number of placement groups or metadata groups is zero or too large")]
     InvalidGroupCount,
     #[error("an access key must be 1 to {} bytes long", ACCESS_KEY_BYTES_MAX)]
@@ -128,7 +125,7 @@ pub enum ClusterRejection {
         BUCKET_SETTINGS_EXEMPT_BYTES >> 10
     )]
     OwnerSettingsFull { limit_bytes: u64 },
-    /// An IAM document or access key exceeds its size limit.
+    /// An IAM document, or a user's secret key and display name together, exceed the size limit.
     #[error("a user, group, role or policy is limited to {} KiB, including whitespace", super::IAM_DOCUMENT_BYTES_MAX >> 10)]
     IdentityTooLarge,
     #[error(

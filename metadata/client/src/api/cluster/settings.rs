@@ -33,8 +33,8 @@ pub struct BucketSettings {
 }
 
 impl BucketSettings {
-    /// A pseudo document name for the Object Lock configuration. It is never a key of `documents`,
-    /// but lets buckets with Object Lock be looked up by document name like any others.
+    /// A pseudo document name for the Object Lock configuration. It is never a key of `documents`.
+    /// It exists so that a lookup by document name can also find the buckets with Object Lock.
     pub const OBJECT_LOCK: &str = "object-lock";
 
     pub(super) fn document_names(&self) -> impl Iterator<Item = &str> {

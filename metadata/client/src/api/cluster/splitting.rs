@@ -20,8 +20,8 @@ pub struct SplitHistory {
 }
 
 impl SplitHistory {
-    /// Returns `group` and all groups split from it, directly or indirectly. A stripe table row
-    /// first committed to `group` may now be in any of them.
+    /// Returns `group` and all groups split from it, directly or indirectly. A row that was first
+    /// committed to `group` may now be in any of them.
     pub fn with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         let mut groups = vec![group];
         // One pass suffices, because a child has a higher number than its parent.
@@ -40,7 +40,8 @@ pub enum SplitPhase {
     Copying,
     /// The child group now owns half of the parent's keys, and its Raft group is being started.
     Bootstrapping,
-    /// Both groups serve requests, and each deletes the rows whose keys now belong to the other.
+    /// Both groups serve requests. Each group deletes its rows for the keys that the other one
+    /// owns.
     Trimming,
 }
 

@@ -5,8 +5,9 @@ use tenfour_types::{MetaGroupId, VersionId};
 
 /// Name of the bucket settings document that exists while the bucket is being imported.
 pub const IMPORT_DOCUMENT: &str = "import";
-/// Name of the bucket settings document that makes deletions leave import tombstones. It exists
-/// during an import and after its cancellation, and holds the import's last settings.
+/// Name of a bucket settings document. While it exists, deleting a key leaves an import tombstone,
+/// which keeps the key from being imported again. The document exists during an import and after
+/// its cancellation, and holds the import's last settings.
 pub const TOMBSTONES_DOCUMENT: &str = "import-tombstones";
 /// The metadata group that stores the progress of all imports. Group 0 is not used, because each
 /// progress update there would change the config version, and make every gateway authorize its
@@ -22,7 +23,8 @@ pub struct ImportedKey {
     /// Whether the key has any version or delete marker in this cluster.
     pub has_versions: bool,
     pub null_version: Option<VersionId>,
-    /// Whether a client has changed the tags or locks of one of the key's imported versions.
+    /// Whether a client has changed the tags or Object Lock settings of one of the key's imported
+    /// versions.
     pub has_changed_attributes: bool,
 }
 
@@ -46,8 +48,9 @@ pub struct ImportProgress {
     /// The scan that copies the versions. Its counts include versions that were already in this
     /// cluster, or that failed to copy.
     pub copied: ImportScan,
-    /// Bytes transferred so far, including partly copied objects. `copied.bytes` omits those, but
-    /// includes skipped objects, so the larger of the two is the better measure of progress.
+    /// Bytes transferred so far, including partly copied objects. The byte count of `copied` omits
+    /// those, but includes skipped objects. The larger of the two counts is the better measure of
+    /// progress.
     pub done_bytes: u64,
     /// Copy rate. This and `bytes_per_second` are moving averages over the last few seconds.
     pub versions_per_second: u64,

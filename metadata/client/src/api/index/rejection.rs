@@ -51,8 +51,8 @@ pub enum IndexRejection {
     /// applied.
     #[error("the gateway's metadata lease has ended")]
     LeaseEnded,
-    /// The command's sequence number is below its lease's watermark, the number below which the
-    /// gateway has reported all commands as finished. The stored reply was therefore discarded.
+    /// The gateway has already reported this command as finished: its sequence number is below the
+    /// watermark of the gateway's lease. The stored reply was therefore discarded.
     #[error(
         "cannot return the result of a retried metadata command: the result was discarded when \
          the gateway reported the command as finished"

@@ -1,4 +1,5 @@
-//! The queue of versions that wait to be replicated to another site.
+//! The queue of object versions that wait to be replicated to another site. Each queued version is
+//! a task, which a gateway claims and then sends to the destination.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{Attributes, BucketId, EncryptionKind, Headers, LeaseId, ObjectKey, VersionId};
@@ -8,7 +9,7 @@ pub const DOCUMENT_NAME: &str = "replication";
 /// The header that holds a version's [`ReplicationStatus`]. It is stored in the version's manifest,
 /// and the metadata group updates it there, so that reads need no extra lookup.
 pub const STATUS_HEADER: &str = "x-amz-replication-status";
-/// Maximum number of backlogs per response.
+/// Maximum number of [`ReplicationBacklog`]s per response.
 pub const BACKLOGS_MAX: usize = 512;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,8 +19,8 @@ pub enum ReplicationStatus {
     Completed,
     /// The version stays in the list of failures until it is retried or deleted.
     Failed,
-    /// The version was received from another cluster. If the bucket is replicated later, only a
-    /// resync or a change of the version's attributes queues it.
+    /// The version was received from another cluster. If this bucket is later replicated too, the
+    /// version is queued only by a resync or by a change of its attributes.
     Replica,
 }
 
@@ -67,8 +68,8 @@ pub struct Filter {
 
 impl Filter {
     /// Whether the version's key and tags match the rule. A match alone does not mean that the
-    /// version is replicated: [`Filter::includes`] of the highest-priority matching rule decides
-    /// that.
+    /// version is replicated. The highest-priority matching rule decides that, in
+    /// [`Filter::includes`].
     pub fn matches(&self, key: &str, attributes: &Attributes) -> bool {
         key.starts_with(&self.prefix) && self.tags.iter().all(|tag| attributes.tags.contains(tag))
     }
@@ -101,13 +102,13 @@ pub enum QueueChange {
         change: TaskChange,
     },
     /// Queues the next batch of existing versions. The command's config version must equal the
-    /// group's. The group then already rejects writes that were authorized before the replication
-    /// rules existed, which the scan could otherwise miss.
+    /// metadata group's. This ensures that the group already rejects writes that were authorized
+    /// before the replication rules existed. The scan could miss such writes.
     Scan {
         scan: ExistingVersionScan,
         now_ms: u64,
     },
-    /// Records why the destination is not accepting versions; empty once it is.
+    /// Records why the destination is not accepting versions. An empty string clears the error.
     SetError(String),
     /// Removes the next batch of tasks of a bucket that is no longer replicated. Requires the
     /// group's exact config version.
@@ -133,7 +134,7 @@ pub enum TaskChange {
         replica_id: Option<String>,
         now_ms: u64,
     },
-    /// Moves a pending task to the failures, unless the version has changed since `revision`.
+    /// Marks a pending task as failed, unless the version has changed since `revision`.
     Fail { revision: u64, error: String },
     /// Makes a failed task pending again.
     Retry,

@@ -1,4 +1,4 @@
-//! Responses of metadata groups 1..n.
+//! Responses of metadata groups 1..n, which hold objects, uploads and the stripe table.
 
 use super::Part;
 use super::import::{ImportProgress, ImportState};
@@ -19,8 +19,8 @@ use tenfour_types::{
 /// which it was read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VersionedIndexResponse {
-    /// The last config version that the group has committed in a fence. If this is newer than the
-    /// caller's config version, the caller must authorize the request again.
+    /// The latest config version (of buckets and users) that this metadata group has committed. If
+    /// it is newer than the caller's, the caller must authorize the request again.
     pub config: ConfigVersion,
     /// Log index of the state that was read. `Watermark::reads_below` refers to this index.
     pub applied: u64,
@@ -51,7 +51,7 @@ pub enum IndexResponse {
     StripeStates(Vec<StripeState>),
     /// `None` if nothing is waiting to be released.
     PendingRelease(Option<PendingRelease>),
-    /// `None` until the secondary index is complete.
+    /// `None` until the secondary index of the stripe table is complete.
     StripesMatching(Option<StripePage<StripeRow>>),
     /// `None` until the secondary index is complete.
     StripeIds(Option<StripePage<(StripeId, PlacementGroupId)>>),
@@ -84,14 +84,15 @@ pub struct StripePage<T> {
     pub up_to: Option<StripeId>,
 }
 
-/// The oldest overwritten or deleted data that has not been released yet.
+/// The oldest overwritten or deleted data that has not been released yet. Releasing data drops the
+/// references to its stripes, so that its shards can be deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingRelease {
-    /// The log index at which the data was replaced. The release waits for every lease whose
-    /// `reads_below` is lower.
+    /// The Raft log index at which the data was replaced. The release waits until the
+    /// `Watermark::reads_below` of every gateway's lease has reached this index.
     pub replaced_at_index: u64,
-    /// True once no lease blocks the release. Each further `Watermark` command then releases a
-    /// batch of the data.
+    /// True once no lease blocks the release. Each further command that advances a lease's
+    /// watermark then releases a batch of the data.
     pub is_releasable: bool,
 }
 
@@ -108,8 +109,9 @@ pub enum StripeState {
         group: PlacementGroupId,
         overrides: Vec<Override>,
     },
-    /// The stripe was written under a lease that this group does not know yet, or the stripe
-    /// belongs to another group. With intact metadata, this never happens for a stored shard.
+    /// The stripe was written under a lease that this metadata group does not know yet, or the
+    /// stripe belongs to another metadata group. With intact metadata, this never happens for a
+    /// stored shard.
     Unknown,
 }
 
@@ -151,8 +153,8 @@ pub struct ListRequest {
     pub prefix: String,
     /// Keys that contain the delimiter after the prefix are rolled up into common prefixes.
     pub delimiter: Option<String>,
-    /// Start after this key. If the key falls under a common prefix, that prefix is skipped too,
-    /// unless the prefix sorts after the key.
+    /// Start after this key. A common prefix that sorts at or before this key is skipped, with all
+    /// the keys under it.
     pub after: Option<String>,
     /// Maximum number of keys and common prefixes together; capped at `LIST_KEYS_MAX`.
     pub limit: u32,

@@ -19,7 +19,7 @@ impl ShapeCounts {
         &mut self.0[shape.data_shards() - 1]
     }
 
-    /// Returns the number of stripes that are wider than `shape`.
+    /// Returns the number of stripes that have more data shards than `shape`.
     pub fn wider_than(&self, shape: Shape) -> u64 {
         Shape::all()
             .filter(|other_shape| *other_shape > shape)

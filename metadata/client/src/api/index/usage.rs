@@ -31,7 +31,6 @@ impl Usage {
         }
     }
 
-    /// Subtracts `other`, saturating at zero.
     pub const fn saturating_sub(self, other: Self) -> Self {
         Self {
             objects: self.objects.saturating_sub(other.objects),

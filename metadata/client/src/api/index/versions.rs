@@ -16,8 +16,8 @@ pub struct NewVersion {
     /// The unguessable part of the version id; random and non-zero.
     pub nonce: u64,
     /// Attributes of the new version. The metadata group fills in the version id and the
-    /// delete-marker flag. The `order` of the id that it assigns is at least that of the id given
-    /// here.
+    /// delete-marker flag. The id given here is a lower bound: the assigned id's `order` is no
+    /// lower.
     pub attributes: Attributes,
     /// The event to record, if any.
     pub notification: Option<EventNotification>,
@@ -72,7 +72,6 @@ pub struct EventNotification {
     pub kind: EventKind,
     /// The requester's access key; empty if the cluster made the change itself.
     pub user: String,
-    /// The client's address.
     pub address: String,
     pub request_id: String,
     /// Milliseconds since the Unix epoch.
@@ -127,18 +126,17 @@ pub struct Event {
     pub notification: EventNotification,
 }
 
-/// The oldest pending events for one target, and the backlogs of all targets.
+/// The oldest pending events for one notification target, and the backlogs of all targets.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EventPage {
     pub events: Vec<Event>,
-    /// The backlog of each event target, by target name.
+    /// Keyed by the name of the notification target.
     pub backlogs: BTreeMap<String, EventBacklog>,
 }
 
-/// One metadata group's undelivered events for one event target.
+/// One metadata group's undelivered events for one notification target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EventBacklog {
-    /// Number of pending events.
     pub pending: u64,
     /// Number of events dropped because the backlog was full, or the target rejected them
     /// permanently.

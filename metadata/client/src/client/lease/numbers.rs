@@ -1,4 +1,5 @@
-//! Tracks a lease's undecided commands and stripes, and its reads in progress.
+//! Tracks the sequence numbers of a lease's commands, stripes and reads. A number is *undecided*
+//! while its operation has no known outcome.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,6 @@ impl SequenceTracker {
         self.ref_counts.insert(self.last_allocated, 1);
         self.last_allocated
     }
-    /// Adds a reference to `number`.
     pub(super) fn add_ref(&mut self, number: u64) {
         *self.ref_counts.entry(number).or_default() += 1;
     }

@@ -1,4 +1,6 @@
-//! Tickets for a lease's outstanding commands, stripes and reads.
+//! Tickets for a lease's outstanding commands, stripes and reads. An operation is *decided* once
+//! its outcome is known. The lease reports a *watermark* to the metadata groups, below which all
+//! its operations are decided. A ticket holds that watermark back.
 
 use super::Lease;
 use tenfour_types::{CommandId, MetaGroupId, StripeId};
@@ -75,7 +77,6 @@ impl StripeTicket {
     pub fn mark_commit_rejected(&mut self) {
         self.state = StripeTicketState::Open;
     }
-    /// Marks the stripe as committed.
     pub fn mark_committed(mut self) {
         self.close();
     }
@@ -114,8 +115,8 @@ impl ReadTicket {
         self.group
     }
 
-    /// Pins the given group and log index, which come from the response, and unpins the previous
-    /// ones.
+    /// Moves the ticket to the group and log index of the query's response. The new index is pinned
+    /// (its data is kept from being freed), and the previous one is unpinned.
     pub(super) fn repin(&mut self, group: MetaGroupId, log_index: u64) {
         let mut state = self.lease.shared.state.lock();
         state.group(group).pin(log_index);

@@ -17,15 +17,15 @@ use plan::{Step, UsageAndShare};
 use std::time::Duration;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 
-/// Maximum number of allocation steps. A step has to be repeated if another client reallocates the
-/// quota at the same time.
+/// Maximum number of steps in which one call redistributes the shares. A step has to be repeated if
+/// another client reallocates the quota at the same time.
 const ALLOCATION_STEPS_MAX: usize = 32;
 /// Initial delay between polls while new quota shares propagate to the groups; later delays are
 /// longer.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-/// Time allowed for the latest quota shares to reach all groups. This exceeds any delay from a slow
-/// disk or an election, so a group that still has an older share after this time must have been
-/// restored from a backup.
+/// Time allowed for the latest quota shares to reach all groups. It exceeds any delay from a slow
+/// disk or an election. A group that still has an older share after this time must therefore have
+/// been restored from a backup.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a bucket's quota allows a write.
@@ -42,7 +42,7 @@ pub enum QuotaCheck {
 /// A bucket's quota share and usage in each group.
 struct QuotaAllocation {
     groups: Vec<(MetaGroupId, BucketUsage)>,
-    /// The highest allocation revision that any group reports.
+    /// The highest revision of the shares that any group reports. Each reallocation increments it.
     revision: u64,
     /// Whether all groups have that revision.
     is_converged: bool,
@@ -132,8 +132,10 @@ impl Metadata {
     }
 
     /// Distributes a bucket's quota among the groups. The shares never add up to more than the
-    /// quota. If `extra_demand` is `(group, extra)`, that group's share is raised so that it can
-    /// store `extra` in addition to its current usage. If the bucket's quota is changed during the
+    /// quota.
+    ///
+    /// `extra_demand` names a group, and an amount that it must be able to store beyond its current
+    /// usage. That group's share is raised accordingly. If the bucket's quota is changed during the
     /// call, the new value replaces `quota`.
     pub async fn allocate_quota(
         &self,

@@ -127,8 +127,8 @@ mod tests {
             .map_or(u64::MAX, |share| share.max(group_quota.used))
     }
 
-    /// Applies steps without concurrent writes. Returns the number of steps, and whether the
-    /// request was satisfied.
+    /// Applies steps without concurrent writes. `request` is a group's index and the amount that it
+    /// needs. Returns the number of steps, and whether the request was satisfied.
     fn run_until_settled(
         quota: Option<u64>,
         group_quotas: &mut [UsageAndShare],

@@ -1,6 +1,6 @@
-//! Per-bucket usage of the *leaving* keys: the object keys that a pending split will move to the
-//! child group. Counting their usage in advance lets both groups know their usage as soon as the
-//! split takes effect.
+//! Per-bucket usage of the *leaving* keys: the object keys that a pending split of this metadata
+//! group (the parent) will move to a new child group. Counting their usage in advance lets both
+//! groups know their usage as soon as the split takes effect.
 //!
 //! Invariant: the stored usage is the sum over the leaving keys' rows that have been counted so
 //! far.
@@ -178,9 +178,9 @@ pub(in crate::state::index) fn backfill(
     Ok(Ok(IndexSuccess::Done))
 }
 
-/// Subtracts the leaving keys' usage from the parent's usage, and stores the child's usage and
-/// quota share for `adopt_child_usage`. The parent's and the child's quota shares add up to the
-/// original share.
+/// Subtracts the leaving keys' usage from the parent's usage. Stores the child's usage and quota
+/// share, for `adopt_child_usage` to pick up. A quota share is the part of a bucket's quota that
+/// one metadata group may use. The parent's and the child's shares add up to the original share.
 pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, stored_usage) in super::load_all_usage(table, tag::USAGE)? {
         let leaving_usage = load(table, bucket)?.used;
@@ -242,7 +242,8 @@ fn split_share(
     (Some(parent_share), Some(share - parent_share))
 }
 
-/// In the child's tables, replaces the parent's usage with the usage that `split_usage` stored.
+/// Replaces the usage that the child's tables inherited from the parent with the child's own usage,
+/// as stored by `split_usage`.
 pub(in crate::state::index) fn adopt_child_usage(
     table: &mut dyn TableMut,
 ) -> Result<(), TableError> {

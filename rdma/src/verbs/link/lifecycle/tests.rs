@@ -88,9 +88,9 @@ async fn idle_connection_detects_loss_of_peer_host() {
         .expect("the grant's memory should return to the pool");
 }
 
-/// Covers a race: a credit return is queued while another thread is posting, and the receive queue
-/// is full by the time that thread finishes. The credits must still be returned once the
-/// application drains the queue.
+/// Covers a race: a return of flow-control credits is queued while another thread is posting, and
+/// the receive queue is full by the time that thread finishes. The credits must still be returned
+/// once the application drains the receive queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn deferred_credits_are_returned_when_queue_drains() {
@@ -128,8 +128,8 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     let Link::Verbs(link) = receiver.link() else {
         panic!("expected a verbs link")
     };
-    // Nearly fill the receive queue. The queue must still have space when the next credit return is
-    // queued, and must be full once the sender has used all its credits.
+    // Nearly fill the receive queue. It must still have space when the receiver queues its next
+    // credit return, and must be full once the sender has used all its credits.
     for _ in 0..230 {
         sender.send(Bytes::new()).await.unwrap();
     }

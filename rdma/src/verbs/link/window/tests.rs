@@ -58,8 +58,8 @@ fn filled_buffer(domain: &Domain, fill_byte: u8) -> Buffer {
     buffer
 }
 
-/// Mimics a PUT and a GET: one end grants access, the other writes and reads, and the grants are
-/// revoked.
+/// Mimics a PUT and a GET. The local end grants access to its buffers, and the remote end writes
+/// one and reads the other. The local end revokes each grant afterwards.
 async fn grant_write_and_read(
     [local_domain, remote_domain]: &[Domain; 2],
     [local_end, remote_end]: &[Connection; 2],
@@ -105,7 +105,8 @@ async fn transfers_issue_no_firmware_commands() {
     EMULATE_HARDWARE.store(false, Ordering::Relaxed);
     grant_write_and_read(&domains, &connections, 1).await;
     let initial_command_count = FIRMWARE_COMMAND_COUNT.load(Ordering::Relaxed);
-    // Run more transfers than a window has distinct keys (256), so that the keys wrap around.
+    // A memory window has only 256 distinct keys. Run more transfers than that, so that the keys
+    // wrap around.
     for round in 0..=600_u32 {
         let time_limit = Duration::from_secs(60);
         timeout(
